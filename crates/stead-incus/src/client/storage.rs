@@ -3,11 +3,43 @@
 use super::{Client, contents, shape};
 use crate::{
     ETag, Error, Feature, Scope, Tagged,
-    requests::storage,
+    requests::{server, storage},
     types::{Project, StoragePool, StorageSpace, Volume, VolumeState},
 };
+use serde::Deserialize;
+use std::collections::BTreeSet;
+
+/// The part of `GET /1.0` that lists storage drivers.
+#[derive(Deserialize)]
+struct ServerDrivers {
+    #[serde(default)]
+    environment: DriverList,
+}
+
+#[derive(Default, Deserialize)]
+struct DriverList {
+    storage_supported_drivers: Option<Vec<Driver>>,
+}
+
+#[derive(Deserialize)]
+struct Driver {
+    #[serde(rename = "Name", alias = "name")]
+    name: String,
+    #[serde(rename = "Remote", alias = "remote")]
+    remote: bool,
+}
 
 impl Client {
+    /// The names of the `pools` that are shared storage: every member reaches their volumes. The server's list of drivers
+    /// decides; for a driver that it does not list, [`StoragePool::is_shared`] does. An unknown driver counts as local.
+    pub async fn shared_pools(&self, pools: &[StoragePool]) -> Result<BTreeSet<String>, Error> {
+        let server: ServerDrivers = self.fetch(&server::get()).await?;
+        let drivers = server.environment.storage_supported_drivers.unwrap_or_default();
+        let is_shared = |pool: &&StoragePool| {
+            drivers.iter().find(|d| d.name == pool.driver).map_or_else(|| pool.is_shared(), |d| d.remote)
+        };
+        Ok(pools.iter().filter(is_shared).map(|pool| pool.name.clone()).collect())
+    }
     /// All storage pools.
     pub async fn storage_pools(&self) -> Result<Vec<StoragePool>, Error> {
         self.list(&storage::pools()).await

@@ -27,11 +27,23 @@ pub struct StoragePool {
     pub locations: Vec<String>,
 }
 
-/// Drivers whose storage every member reaches: moving an instance in it copies nothing (Incus: "Remote storage").
-const SHARED_DRIVERS: [&str; 6] = ["ceph", "cephfs", "cephobject", "lvmcluster", "linstor", "truenas"];
+/// The drivers of Incus and LXD whose `isRemote` is true (`storage/drivers` of both engines).
+const SHARED_DRIVERS: [&str; 10] = [
+    "alletra",
+    "ceph",
+    "cephfs",
+    "cephobject",
+    "linstor",
+    "lvmcluster",
+    "powerflex",
+    "powerstore",
+    "pure",
+    "truenas",
+];
 
 impl StoragePool {
-    /// Whether it is reached by every member.
+    /// Whether its driver is known to be shared storage. [`Client::shared_pools`](crate::Client::shared_pools) asks the
+    /// server, and so also covers newer drivers.
     pub fn is_shared(&self) -> bool {
         SHARED_DRIVERS.contains(&self.driver.as_str())
     }
