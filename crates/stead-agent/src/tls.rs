@@ -19,6 +19,7 @@ use std::{
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
+use stead_model::format::{Format, Stored};
 use stead_model::{NodeName, node::AgentSpec};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -33,6 +34,10 @@ pub struct Identity {
     pub certificate_pem: String,
     /// Our key. A secret.
     pub key_pem: String,
+}
+
+impl Stored for Identity {
+    const FORMAT: Format = Format::implicit("identity file");
 }
 
 impl std::fmt::Debug for Identity {

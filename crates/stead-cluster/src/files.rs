@@ -1,9 +1,9 @@
 //! State files of clusters, through `stead-files`, with errors that name the file.
 
 use crate::ClusterError;
-use serde::{Serialize, de::DeserializeOwned};
 use std::{fs, io, path::Path, time::Duration};
 use stead_files::{Durability, Lock};
+use stead_model::format::{self, NewerFormat, Stored};
 use stead_os::mountinfo;
 
 /// Creates a directory and its parents that only their owner may enter.
@@ -31,18 +31,20 @@ pub fn write(path: &Path, content: &[u8]) -> Result<bool, ClusterError> {
 ///
 /// # Errors
 /// As [`write`].
-pub fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<bool, ClusterError> {
-    let text = stead_files::to_json(value).map_err(ClusterError::file("write", path))?;
-    write(path, &text)
+pub fn write_json<T: Stored>(path: &Path, value: &T) -> Result<bool, ClusterError> {
+    let text = format::encode(value).map_err(io::Error::from).and_then(|json| stead_files::to_json(&json));
+    write(path, &text.map_err(ClusterError::file("write", path))?)
 }
 
 /// Reads a JSON state file; `None` when it does not exist.
 ///
 /// # Errors
-/// It cannot be read or is damaged.
-pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ClusterError> {
+/// It cannot be read, is damaged, or was written by a newer Stead.
+pub fn read_json<T: Stored>(path: &Path) -> Result<Option<T>, ClusterError> {
     stead_files::read_json(path).map_err(|e| match e.kind() {
-        io::ErrorKind::InvalidData => ClusterError::Damaged { path: path.to_owned(), why: e.to_string() },
+        io::ErrorKind::InvalidData if NewerFormat::find(&e).is_none() => {
+            ClusterError::Damaged { path: path.to_owned(), why: e.to_string() }
+        }
         _ => ClusterError::file("read", path)(e),
     })
 }
@@ -105,17 +107,18 @@ pub fn tail(path: &Path, lines: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use stead_model::format::Plain;
 
     #[test]
     fn writes_whole_and_only_when_changed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.json");
-        assert!(write_json(&path, &[1, 2]).unwrap());
-        assert!(!write_json(&path, &[1, 2]).unwrap());
-        assert_eq!(read_json::<Vec<u8>>(&path).unwrap(), Some(vec![1, 2]));
+        assert!(write_json(&path, &Plain([1, 2])).unwrap());
+        assert!(!write_json(&path, &Plain([1, 2])).unwrap());
+        assert_eq!(read_json::<Plain<Vec<u8>>>(&path).unwrap(), Some(Plain(vec![1, 2])));
         fs::write(&path, "{").unwrap();
-        assert!(matches!(read_json::<Vec<u8>>(&path), Err(ClusterError::Damaged { .. })));
-        assert_eq!(read_json::<u8>(&dir.path().join("no")).unwrap(), None);
+        assert!(matches!(read_json::<Plain<Vec<u8>>>(&path), Err(ClusterError::Damaged { .. })));
+        assert_eq!(read_json::<Plain<u8>>(&dir.path().join("no")).unwrap(), None);
     }
 
     #[test]

@@ -12,7 +12,7 @@
 //!   backup.tar      what a rolling restart of control planes saved before it began
 //! ```
 
-use crate::{ClusterError, files};
+use crate::{ClusterError, files, formats};
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -123,10 +123,11 @@ impl Layout {
     /// Takes the cluster's lock and deletes what an interrupted `down` left in the trash.
     ///
     /// # Errors
-    /// [`ClusterError::Busy`] when another command holds it.
+    /// [`ClusterError::Busy`] when another command holds it, or a newer Stead wrote the cluster's state.
     pub fn take_lock(&self) -> Result<Lock, ClusterError> {
         files::private_dir(&self.clusters)?;
         let lock = files::try_lock(&self.lock())?.ok_or_else(|| ClusterError::Busy(self.cluster.clone()))?;
+        formats::check_cluster(self)?;
         let trash = self.trash();
         if trash.exists() {
             files::remove_tree(&trash)?;

@@ -27,6 +27,7 @@ mod execute;
 pub mod files;
 #[cfg(test)]
 mod fixtures;
+mod formats;
 mod health;
 mod identities;
 pub mod kubeconfig;

@@ -6,6 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
 };
+use stead_model::format::{Format, Stored};
 use stead_model::{ClusterSpec, Digest, EngineKind, NodeName};
 
 /// The record of a cluster. Written as `cluster.json` before anything is made.
@@ -35,6 +36,10 @@ pub struct Record {
     /// Whether it was stopped on purpose: `up --all` does not start it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
+}
+
+impl Stored for Record {
+    const FORMAT: Format = Format::with_field("cluster record");
 }
 
 impl Record {

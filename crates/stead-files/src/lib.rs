@@ -3,7 +3,7 @@
 //! Owns atomic writes and the meaning of locks. Does not own the contents or the paths of files.
 
 use rustix::fs::{FlockOperation, flock, ioctl_ficlone, seek};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 use std::{
     fs::{self, DirBuilder, File, Permissions},
     io::{self, Read, Seek, SeekFrom, Write},
@@ -11,6 +11,7 @@ use std::{
     path::Path,
     time::{Duration, Instant},
 };
+use stead_model::format::{self, Stored};
 
 /// Pause between two attempts to take a lock.
 const LOCK_POLL: Duration = Duration::from_millis(5);
@@ -76,12 +77,12 @@ fn parent(path: &Path) -> &Path {
     path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Writes a value as JSON with [`write`].
+/// Writes a value as JSON of its format's current version, with [`write`].
 ///
 /// # Errors
 /// As [`write`].
-pub fn write_json<T: Serialize>(path: &Path, value: &T, durability: Durability) -> io::Result<()> {
-    write(path, &to_json(value)?, durability)
+pub fn write_json<T: Stored>(path: &Path, value: &T, durability: Durability) -> io::Result<()> {
+    write(path, &to_json(&format::encode(value)?)?, durability)
 }
 
 /// A value as the text of a state file: indented JSON with a newline at the end.
@@ -94,15 +95,14 @@ pub fn to_json<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     Ok(json)
 }
 
-/// Reads a JSON file; `None` if it does not exist.
+/// Reads a JSON file of the current or an earlier version of its format; `None` if it does not exist.
 ///
 /// # Errors
-/// The file cannot be read; [`io::ErrorKind::InvalidData`] if it is not valid.
-pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+/// The file cannot be read. If it is invalid or a newer Stead wrote it, the error has the kind
+/// [`io::ErrorKind::InvalidData`] and holds a [`format::FormatError`].
+pub fn read_json<T: Stored>(path: &Path) -> io::Result<Option<T>> {
     match fs::read(path) {
-        Ok(text) => {
-            serde_json::from_slice(&text).map(Some).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
-        }
+        Ok(text) => Ok(Some(format::decode(text)?)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e),
     }
@@ -234,20 +234,21 @@ fn open_lock(path: &Path) -> io::Result<File> {
 mod tests {
     use super::*;
     use std::os::unix::fs::FileExt;
+    use stead_model::format::Plain;
 
     #[test]
     fn files_are_whole_and_private() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.json");
-        assert_eq!(read_json::<u8>(&path).unwrap(), None);
+        assert_eq!(read_json::<Plain<u8>>(&path).unwrap(), None);
         for durability in [Durability::Durable, Durability::Volatile] {
-            write_json(&path, &[1, 2], durability).unwrap();
-            assert_eq!(read_json::<Vec<u8>>(&path).unwrap(), Some(vec![1, 2]));
+            write_json(&path, &Plain([1, 2]), durability).unwrap();
+            assert_eq!(read_json::<Plain<Vec<u8>>>(&path).unwrap(), Some(Plain(vec![1, 2])));
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
         write_by_way_of(dir.path(), &path, b"{", 0o444, Durability::Volatile).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o444);
-        assert_eq!(read_json::<u8>(&path).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        assert_eq!(read_json::<Plain<u8>>(&path).unwrap_err().kind(), io::ErrorKind::InvalidData);
         // No write leaves a temporary file behind, not even a failed one.
         assert!(write(&dir.path().join("no/such/file"), b"", Durability::Durable).is_err());
         fs::create_dir(dir.path().join("taken")).unwrap();

@@ -27,6 +27,7 @@ use std::{
     time::Duration,
 };
 use stead_files::Durability;
+use stead_model::format::{Format, Stored};
 use stead_model::{Failure, FailureKind};
 use stead_os::{PathContext, PathError};
 use stead_placement::snapshot::MemberName;
@@ -58,6 +59,10 @@ pub struct Manifest {
     pub engine: String,
     /// The members.
     pub members: BTreeMap<MemberName, Kept>,
+}
+
+impl Stored for Manifest {
+    const FORMAT: Format = Format::new("backup manifest");
 }
 
 /// The copy of a member.

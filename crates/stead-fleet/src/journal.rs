@@ -7,6 +7,7 @@
 use crate::{power::Power, snapshot::Learned};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 use std::{
     collections::BTreeMap,
     fs::{self, File, OpenOptions},
@@ -15,6 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_model::Failure;
+use stead_model::format::{self, Format, FormatError, Stored};
 use stead_os::{PathContext, PathError};
 use stead_placement::{
     plan::{Move, Plan},
@@ -101,6 +103,17 @@ pub enum Entry {
     },
 }
 
+impl Stored for Entry {
+    const FORMAT: Format = Format::new("rebalance journal").migrations(&[running_becomes_power]);
+}
+
+/// Version 2 has `power` where some entries of version 1 have the boolean `running`.
+fn running_becomes_power(entry: &mut Map<String, Value>) {
+    if let Some(Value::Bool(running)) = entry.shift_remove("running") {
+        entry.insert("power".to_owned(), if running { "running" } else { "stopped" }.into());
+    }
+}
+
 /// An instance that ran before it was moved and is stopped: it is to be started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -178,8 +191,8 @@ pub enum JournalError {
     /// Another run holds it.
     #[error("another rebalance of this cluster is running (it holds {})", .0.display())]
     Busy(PathBuf),
-    /// A line is not an entry.
-    #[error("{}:{line} is not an entry of a journal", path.display())]
+    /// A line is invalid, or a newer Stead wrote it.
+    #[error("cannot read {}:{line}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -187,7 +200,7 @@ pub enum JournalError {
         line: usize,
         /// Why.
         #[source]
-        source: serde_json::Error,
+        source: FormatError,
     },
     /// The journal belongs to another cluster.
     #[error("{} is the journal of another cluster", .0.display())]
@@ -198,8 +211,8 @@ impl Failure for JournalError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Busy(_) => Some("wait until it ends, or stop it: the next run continues".into()),
-            Self::Damaged { path, .. } => Some(format!(
-                "if another version of stead wrote it, finish with that one; if no instance is being moved, delete {}",
+            Self::Damaged { path, source: FormatError::Invalid { .. }, .. } => Some(format!(
+                "check that no instance is being moved or was left stopped, then rename {} to start a new journal",
                 path.display()
             )),
             _ => None,
@@ -252,10 +265,10 @@ impl Journal {
         (&mut file).take(MAX_BYTES).read_to_end(&mut text).at("read", &path)?;
         // A line cut short by a power failure announced nothing: what it announces is done after it is on disk.
         let whole = whole(&text);
+        let past = past(&text[..whole], &path, cluster)?;
         if whole < text.len() {
             file.set_len(whole as u64).at("shorten", &path)?;
         }
-        let past = past(&text[..whole], &path, cluster)?;
         Ok((Self { path, file }, past))
     }
 
@@ -283,7 +296,7 @@ impl Journal {
     /// # Errors
     /// It cannot be written.
     pub fn write(&mut self, entry: &Entry) -> Result<(), JournalError> {
-        let mut line = serde_json::to_vec(entry).expect("an entry is a plain tree");
+        let mut line = format::encode(entry).expect("an entry is a plain tree").to_string().into_bytes();
         line.push(b'\n');
         let before = self.file.metadata().at("write", &self.path)?.len();
         let written = self.file.write_all(&line).and_then(|()| self.file.sync_data());
@@ -312,7 +325,7 @@ fn past(text: &[u8], path: &Path, cluster: &str) -> Result<Past, JournalError> {
     let of_debt = |d: Debt| (d.instance.clone(), d);
     let of_bar = |b: Barred| ((b.instance.clone(), b.member.clone()), b);
     for (n, line) in text.split(|b| *b == b'\n').enumerate().filter(|(_, l)| !l.is_empty()) {
-        let entry = serde_json::from_slice(line).map_err(|source| JournalError::Damaged {
+        let entry = format::decode(line).map_err(|source| JournalError::Damaged {
             path: path.to_owned(),
             line: n + 1,
             source,

@@ -12,6 +12,7 @@ use std::{
 };
 use stead_files::Durability;
 use stead_incus::{Client, Error, types::Config};
+use stead_model::format::{self, Format, Plain, Stored};
 use stead_model::{Failure, FailureKind};
 use stead_os::{PathContext, PathError};
 
@@ -39,6 +40,10 @@ pub struct Holder {
     pub since: Timestamp,
     /// The state directory that it is held from.
     pub id: String,
+}
+
+impl Stored for Holder {
+    const FORMAT: Format = Format::implicit("cluster lock");
 }
 
 /// Why a lock is not taken.
@@ -135,7 +140,7 @@ impl Lock {
         if let Some(holder) = left.filter(|left| (&left.id, &left.doing) == (&holder.id, &holder.doing)) {
             return Ok(Self { holder, _here: here });
         }
-        let text = serde_json::to_string(&holder).expect("a holder is a plain tree");
+        let text = format::encode(&holder).expect("a holder is a plain tree").to_string();
         let wanted = Config::from([(KEY.to_owned(), text)]);
         let taken = |now: &Config| match held(now) {
             Some(other) if other.id != holder.id && !claim.take_over => None,
@@ -198,7 +203,7 @@ fn asking(what: &'static str) -> impl Fn(Error) -> LockError {
 /// Who holds the lock. What cannot be read was written by another version, and is somebody's all the same.
 pub fn held(config: &Config) -> Option<Holder> {
     let text = config.get(KEY).filter(|text| !text.is_empty())?;
-    Some(serde_json::from_str(text).unwrap_or_else(|_| Holder {
+    Some(format::decode(text).unwrap_or_else(|_| Holder {
         by: "somebody".into(),
         doing: text.chars().take(80).collect(),
         since: Timestamp::UNIX_EPOCH,
@@ -216,12 +221,12 @@ fn here(directory: &Path, cluster: &str) -> Result<stead_files::Lock, LockError>
 /// By which a later run from this directory knows its own lock again.
 fn own_id(directory: &Path) -> Result<String, LockError> {
     let path = directory.join("operator.json");
-    if let Some(id) = stead_files::read_json(&path).at("read", &path)? {
+    if let Some(Plain(id)) = stead_files::read_json(&path).at("read", &path)? {
         return Ok(id);
     }
     let id = std::fs::read_to_string("/proc/sys/kernel/random/uuid").at("read", Path::new("/proc"))?;
     let id = id.trim().to_owned();
-    stead_files::write_json(&path, &id, Durability::Durable).at("write", &path)?;
+    stead_files::write_json(&path, &Plain(id.clone()), Durability::Durable).at("write", &path)?;
     Ok(id)
 }
 

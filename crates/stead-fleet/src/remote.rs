@@ -17,6 +17,7 @@ use std::{
 };
 use stead_files::Durability;
 use stead_incus::{Client, Endpoint, Error, Identity, TrustToken, requests, tls, token::TokenError};
+use stead_model::format::{Format, Stored};
 use stead_model::{Failure, FailureKind, RemoteName};
 use stead_os::{PathContext, PathError, chain};
 use time::OffsetDateTime;
@@ -44,6 +45,10 @@ pub struct Remote {
     pub certificate_pem: String,
     /// Its key, PEM. A secret.
     pub key_pem: String,
+}
+
+impl Stored for Remote {
+    const FORMAT: Format = Format::implicit("remote");
 }
 
 impl fmt::Debug for Remote {

@@ -19,6 +19,7 @@ use std::{
 };
 use stead_files::Durability;
 use stead_incus::{Client, types::Instance};
+use stead_model::format::{NewerFormat, Plain};
 use stead_placement::{
     policy::{Policy, Unlimited},
     snapshot::InstanceId,
@@ -134,13 +135,15 @@ pub async fn measure(
     }
     let file = memory.map(|folder| folder.join(format!("{}.usage", facts.fingerprint)));
     let mut now = Sample::of(&facts.instances, facts.listed_at);
-    let mut kept: Vec<Sample> =
-        file.as_deref().and_then(|file| stead_files::read_json(file).ok().flatten()).unwrap_or_default();
+    let read = file.as_deref().map_or(Ok(None), stead_files::read_json::<Plain<Vec<Sample>>>);
+    // The samples of a newer Stead are neither used nor overwritten.
+    let file = file.filter(|_| !read.as_ref().is_err_and(|e| NewerFormat::find(e).is_some()));
+    let Plain(mut kept) = read.ok().flatten().unwrap_or_default();
     kept.retain(|sample| (Duration::from_millis(1)..STALE).contains(&now.since(sample)));
     let earlier = kept.iter().find(|sample| now.since(sample) >= APART).cloned();
     if let Some(file) = file.filter(|_| kept.last().is_none_or(|last| now.since(last) >= KEPT)) {
         kept.push(now.clone());
-        let kept = &kept[kept.len().saturating_sub(2)..];
+        let kept = Plain(kept[kept.len().saturating_sub(2)..].to_vec());
         // It only helps the next time.
         let _ = stead_files::write_json(&file, &kept, Durability::Volatile);
     }

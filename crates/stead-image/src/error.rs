@@ -163,6 +163,15 @@ pub enum ImageError {
         /// Why.
         why: String,
     },
+    /// A newer Stead built the image.
+    #[error("cannot read image {}", .image.short())]
+    Newer {
+        /// Digest of its manifest.
+        image: stead_model::Digest,
+        /// What this release does not understand.
+        #[source]
+        source: stead_model::format::NewerFormat,
+    },
     /// A file of the store is missing or has wrong contents.
     #[error("the store is damaged: {what}")]
     Damaged {

@@ -26,7 +26,10 @@ use std::{
     os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
 };
-use stead_model::{Artifact, Bytes, Digest, ImageName, Manifest};
+use stead_model::{
+    Artifact, Bytes, Digest, ImageName, Manifest,
+    format::{self, FormatError},
+};
 use stead_os::mountinfo;
 
 /// The largest manifest, pointer or cache entry that is read, in bytes: a manifest lists a few hundred packages.
@@ -144,7 +147,10 @@ impl Store {
         if digest::of_bytes(json.as_bytes()) != *digest {
             return Err(damaged("does not match its digest"));
         }
-        serde_json::from_str(&json).map_err(|e| damaged(&format!("cannot be parsed: {e}")))
+        format::decode(&json).map_err(|error| match error {
+            FormatError::Newer(source) => ImageError::Newer { image: digest.clone(), source },
+            FormatError::Invalid { detail, .. } => damaged(&format!("cannot be parsed: {detail}")),
+        })
     }
 
     /// Copies what this store lacks of an image of another one, by its manifest's digest.
@@ -182,12 +188,24 @@ impl Store {
         write_if_changed(&self.dir.join("tmp"), &path, pointer.as_bytes())
     }
 
-    /// Every image, by name.
+    /// The images that a newer Stead built, each with the error that reading it gives. [`Store::list`] leaves them out.
+    ///
+    /// # Errors
+    /// The store cannot be listed.
+    pub fn newer_images(&self) -> Result<Vec<(ImageName, ImageError)>> {
+        let newer = |name: ImageName| match self.manifest(&name) {
+            Err(error @ ImageError::Newer { .. }) => Some((name, error)),
+            _ => None,
+        };
+        Ok(self.image_names()?.into_iter().filter_map(newer).collect())
+    }
+
+    /// Every image that this release can read, by name.
     pub fn list(&self) -> Result<Vec<ImageSummary>> {
         let mut out = Vec::new();
         for name in self.image_names()? {
             let (digest, manifest) = match self.manifest(&name) {
-                Err(ImageError::NoImage { .. }) => continue,
+                Err(ImageError::NoImage { .. } | ImageError::Newer { .. }) => continue,
                 other => other?,
             };
             let size = artifacts(&manifest)
@@ -250,8 +268,14 @@ impl Store {
 
     /// Removes every blob that no image, no cache entry of an image's last build, and nothing in `keep` (what clusters
     /// use: digests of layers, kernels, manifests) refers to. Waits for running builds to end.
+    ///
+    /// # Errors
+    /// [`ImageError::Newer`], before anything is removed: this release cannot know which blobs such an image needs.
     pub fn gc(&self, keep: &BTreeSet<Digest>) -> Result<GcReport> {
         let _alone = self.lock_file(&self.dir.join("lock"), FlockOperation::LockExclusive)?;
+        if let Some((_, error)) = self.newer_images()?.pop() {
+            return Err(error);
+        }
         let mut blobs = BTreeSet::new();
         let mut keys = BTreeSet::new();
         for image in self.list()? {
@@ -263,10 +287,13 @@ impl Store {
         for digest in keep {
             blobs.insert(digest.hex().to_owned());
             // A manifest in use keeps what it lists, although no image name points to it any more.
-            if let Ok(json) = read_small(&self.blob(digest))
-                && let Ok(manifest) = serde_json::from_str::<Manifest>(&json)
-            {
-                blobs.extend(artifacts(&manifest).into_iter().map(|(_, a)| a.digest.hex().to_owned()));
+            match self.manifest_of(digest) {
+                Ok(manifest) => {
+                    blobs.extend(artifacts(&manifest).into_iter().map(|(_, a)| a.digest.hex().to_owned()));
+                }
+                Err(error @ ImageError::Newer { .. }) => return Err(error),
+                // The digest is that of a layer or a kernel.
+                Err(_) => {}
             }
         }
         let mut report = GcReport::default();
@@ -471,7 +498,8 @@ impl Store {
 
     /// Stores a manifest and points the image's name to it.
     pub(crate) fn publish(&self, manifest: &Manifest, keys: &[Digest]) -> Result<Digest> {
-        let json = serde_json::to_vec_pretty(manifest).expect("plain data");
+        let json =
+            format::encode(manifest).and_then(|json| serde_json::to_vec_pretty(&json)).expect("plain data");
         let artifact = self.put(&json)?;
         let tmp = self.dir.join("tmp");
         let name = manifest.name.as_str();

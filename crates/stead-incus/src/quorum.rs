@@ -8,6 +8,7 @@ use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use std::{io, path::Path, time::Duration};
 use stead_files::Durability;
+use stead_model::format::{Format, NewerFormat, Stored};
 use stead_model::{Failure, FailureKind};
 use tokio::time::{Instant, sleep};
 
@@ -60,6 +61,10 @@ pub struct Known {
     pub members: Vec<KnownMember>,
 }
 
+impl Stored for Known {
+    const FORMAT: Format = Format::new("member list");
+}
+
 impl Known {
     /// What a file remembers. A memory that cannot be read is none.
     pub fn read(path: &Path) -> Self {
@@ -69,10 +74,12 @@ impl Known {
     /// Writes them down, if they have changed.
     ///
     /// # Errors
-    /// The file cannot be written.
+    /// The file cannot be written, or a newer Stead wrote it.
     pub fn write(&self, path: &Path) -> io::Result<()> {
-        if *self == Self::read(path) {
-            return Ok(());
+        match stead_files::read_json::<Self>(path) {
+            Err(e) if NewerFormat::find(&e).is_some() => return Err(e),
+            Ok(known) if *self == *known.as_ref().unwrap_or(&Self::default()) => return Ok(()),
+            _ => {}
         }
         stead_files::private_dir(path.parent().unwrap_or(Path::new(".")))?;
         stead_files::write_json(path, self, Durability::Durable)

@@ -2,7 +2,6 @@
 //!
 //! Finds the holder of a lock and rotates logs. How files are written and locks taken is in `stead-files`.
 
-use serde::de::DeserializeOwned;
 use std::{
     collections::HashMap,
     fs::{self, File},
@@ -12,6 +11,7 @@ use std::{
     time::Duration,
 };
 pub(crate) use stead_files::{Durability, Lock, private_dir, write, write_json};
+use stead_model::format::{Plain, Stored};
 
 /// How long a supervisor tries to take its lock: a process that only tests the lock holds it for microseconds.
 pub(crate) const LOCK_PATIENCE: Duration = Duration::from_millis(500);
@@ -43,7 +43,7 @@ impl Holders {
             [only] => Some(*only),
             // Two filesystems may use the same inode number: then the state file decides.
             several => {
-                let state = read_json::<serde_json::Value>(&dir.join("state.json"))?;
+                let Plain(state) = read_json::<Plain<serde_json::Value>>(&dir.join("state.json"))?;
                 let said = state.get("supervisor_pid")?.as_i64()? as i32;
                 several.iter().copied().find(|pid| *pid == said)
             }
@@ -70,7 +70,7 @@ impl Holders {
 }
 
 /// Reads JSON; `None` when the file is missing or damaged.
-pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
+pub(crate) fn read_json<T: Stored>(path: &Path) -> Option<T> {
     stead_files::read_json(path).ok().flatten()
 }
 

@@ -23,6 +23,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
+use stead_model::format::{Format, Stored};
 
 /// Exists only in a session.
 const MARK: &str = "/run/stead/session";
@@ -96,6 +97,10 @@ fn made(dir: &Path) -> io::Result<i32> {
 #[derive(Serialize, Deserialize)]
 struct State {
     supervisor_pid: i32,
+}
+
+impl Stored for State {
+    const FORMAT: Format = Format::new("session state");
 }
 
 fn state_file(dir: &Path) -> PathBuf {

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
+use stead_model::format::{Format, Stored};
 use stead_model::{Bytes, ClusterName, MacAddress, NodeName, RemoteName, cluster::Backend};
 
 /// One machine. Written as `<dir>/machine.json`; every path is absolute.
@@ -53,6 +54,10 @@ pub struct MachineSpec {
     /// Where it runs, unless on this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hosting: Option<Hosting>,
+}
+
+impl Stored for MachineSpec {
+    const FORMAT: Format = Format::implicit("machine spec");
 }
 
 /// The cluster of Incus or LXD that a machine runs on.
@@ -154,6 +159,10 @@ pub struct MachineState {
     /// Why it does not run, although it has not ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
+}
+
+impl Stored for MachineState {
+    const FORMAT: Format = Format::new("machine state");
 }
 
 /// A machine on a remote does not run, and may again without this host's doing.

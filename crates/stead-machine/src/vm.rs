@@ -15,6 +15,7 @@ use std::{
     net::Ipv4Addr,
     path::{Path, PathBuf},
 };
+use stead_model::format::{Format, Stored};
 use stead_model::{
     Bytes, MacAddress, NodeSpec,
     cluster::Backend,
@@ -40,6 +41,10 @@ pub struct VmSpec {
     pub backend: Backend,
     /// The machine.
     pub vm: Vm,
+}
+
+impl Stored for VmSpec {
+    const FORMAT: Format = Format::implicit("machine spec");
 }
 
 /// One virtual machine, with nothing left to choose. Every path is absolute.

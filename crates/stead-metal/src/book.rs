@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_files::Durability;
+use stead_model::format::{Format, Stored};
 use stead_model::{Digest, MacAddress, NodeSpec, metal::Claim, text::MAX_TEXT_BYTES};
 
 /// How long a ticket is good: a slow machine loads an image for minutes.
@@ -52,6 +53,10 @@ fn digest(text: &str) -> Digest {
 #[serde(deny_unknown_fields)]
 struct Given {
     given: BTreeMap<MacAddress, Digest>,
+}
+
+impl Stored for Given {
+    const FORMAT: Format = Format::new("record of delivered specs");
 }
 
 /// A ticket that was issued. Only a hash of it is kept.

@@ -10,6 +10,7 @@ pub mod drivers;
 pub mod engine;
 pub mod failure;
 pub mod faults;
+pub mod format;
 pub mod go;
 pub mod images;
 pub mod instance;

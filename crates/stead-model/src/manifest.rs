@@ -1,5 +1,6 @@
 //! The image manifest: what a build put into the store.
 
+use crate::format::{Format, Stored};
 use crate::{cluster::EngineKind, names::ImageName, recipe::RecipeKind, sizes::Bytes};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -178,6 +179,10 @@ pub struct Manifest {
     pub container: Option<ContainerImage>,
     /// Installed packages and the Go modules of programs, with their versions.
     pub packages: BTreeMap<String, String>,
+}
+
+impl Stored for Manifest {
+    const FORMAT: Format = Format::with_field("image manifest");
 }
 
 impl Manifest {

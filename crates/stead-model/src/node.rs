@@ -4,6 +4,7 @@
 //! device (serial `spec`) holding a plain tar. Layers and boot overlays are not in it: they are drives of their own,
 //! `layer0` (lowest) to `layerN`, boot overlays last.
 
+use crate::format::{Format, Stored};
 use crate::{
     cluster::{BondMode, EngineKind},
     kubernetes::KubernetesSpec,
@@ -58,6 +59,10 @@ pub struct NodeSpec {
     /// The agent API; none is served without it.
     #[serde(default)]
     pub agent: Option<AgentSpec>,
+}
+
+impl Stored for NodeSpec {
+    const FORMAT: Format = Format::with_field("node spec");
 }
 
 /// Where the root's changes go.
@@ -218,6 +223,10 @@ pub struct NamespaceBoot {
     /// Neighbours that the node never asks for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub neighbours: Vec<Neighbour>,
+}
+
+impl Stored for NamespaceBoot {
+    const FORMAT: Format = Format::implicit("boot file");
 }
 
 /// Who has an address on a link, whoever else claims it.

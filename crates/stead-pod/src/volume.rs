@@ -12,6 +12,7 @@ use std::{
 };
 use stead_files::Durability;
 use stead_machine::disks::filesystem_id;
+use stead_model::format::{Format, Stored};
 use stead_model::{Bytes, NodeName, pod::Volume};
 use stead_os::PathContext;
 
@@ -29,6 +30,10 @@ pub struct Record {
     /// Absent in old records.
     #[serde(default)]
     owner: Option<Owner>,
+}
+
+impl Stored for Record {
+    const FORMAT: Format = Format::new("pod volume record");
 }
 
 /// Whose disks they are. An engine does not start under another name, or at another address.

@@ -154,7 +154,8 @@ impl Host {
     ) -> Result<()> {
         let inventory = self.directory.join("inventory.json");
         let document = inventory_of(&self.name, groups, variables);
-        stead_files::write_json(&inventory, &document, Durability::Volatile)
+        stead_files::to_json(&document)
+            .and_then(|json| stead_files::write(&inventory, &json, Durability::Volatile))
             .context("cannot write the inventory")?;
         let mut ansible = Command::new(program()?);
         ansible.arg("-i").arg(&inventory).arg(playbook).args(arguments);

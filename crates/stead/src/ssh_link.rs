@@ -23,6 +23,7 @@ use std::{
 };
 use stead_cluster::{Record, remote, status};
 use stead_incus::{Dialect, Printed, requests::exec::Command};
+use stead_model::format::{Format, Stored};
 use stead_model::{ClusterName, agent::ExecRequest};
 use stead_placement::snapshot::InstanceId;
 use tokio::io::{AsyncWriteExt, copy, stdin, stdout};
@@ -46,6 +47,10 @@ pub struct Instance {
     pub target: Target,
     /// The instance.
     pub id: InstanceId,
+}
+
+impl Stored for Instance {
+    const FORMAT: Format = Format::new("instance connection file");
 }
 
 /// The link by which Ansible calls this program, made if it is not there or leads elsewhere.

@@ -39,6 +39,7 @@ use stead_machine::{
     supervise,
     vm::{Link, VmSpec},
 };
+use stead_model::format::{Format, Plain, Stored};
 use stead_model::{
     Bytes, ClusterName, Digest, MachineFile, NodeName,
     cluster::Backend,
@@ -100,6 +101,10 @@ pub struct Request {
     pub serials: BTreeMap<PathBuf, String>,
 }
 
+impl Stored for Request {
+    const FORMAT: Format = Format::with_field("machine record");
+}
+
 impl Request {
     /// For a machine that outlives the command and belongs to no cluster.
     pub fn new(file: MachineFile, base: PathBuf, origin: Origin) -> Self {
@@ -119,6 +124,10 @@ impl Request {
 struct Access {
     address: SocketAddr,
     identity: Identity,
+}
+
+impl Stored for Access {
+    const FORMAT: Format = Format::new("agent access file");
 }
 
 /// What a disk was like: whoever writes to it changes that.
@@ -367,7 +376,7 @@ impl Detached {
 
     /// Starts it where it was suspended: as it was then, but for the port of this host that leads to its agent.
     fn go_on(&self, host: &Host, mut spec: VmSpec) -> Result<(), ClusterError> {
-        let before: Vec<Seen> = files::read_json(&self.seen_file())?.unwrap_or_default();
+        let Plain::<Vec<Seen>>(before) = files::read_json(&self.seen_file())?.unwrap_or_default();
         let now = seen(&spec);
         if let Some(changed) = before.iter().find(|disk| !now.contains(disk)) {
             return Err(ClusterError::Refused(format!(
@@ -509,8 +518,10 @@ impl Detached {
         let path = supervise::suspending(&self.dir);
         let lock = Lock::take(&path, Duration::ZERO).map_err(ClusterError::file("lock", &path))?;
         let _lock = lock.ok_or_else(|| ClusterError::MachineBusy(self.name.clone()))?;
+        crate::formats::refuse_newer::<Request>(&self.request_file())?;
+        crate::formats::refuse_newer::<VmSpec>(&self.dir.join("machine.json"))?;
         // It stands still by then, and its disks are written.
-        let note = || stead_files::write_json(&self.seen_file(), &seen(&spec), Durability::Durable);
+        let note = || stead_files::write_json(&self.seen_file(), &Plain(seen(&spec)), Durability::Durable);
         backend::suspend(&spec, &note).await.map_err(|e| super::refused(&self.name, "suspend", e))?;
         self.end(true)
     }

@@ -11,6 +11,7 @@ use std::{
 };
 use stead_incus::types::Member;
 use stead_model::contract::{Given, MODULES, PARAMETERS, is_ours, modules, parameters};
+use stead_model::format::{self, Format, FormatError, Stored};
 use stead_placement::snapshot::Bar;
 
 /// The member's setting in which [`Kernel::for_good`] is kept for whoever cannot run programs there.
@@ -70,6 +71,10 @@ pub struct Kernel {
     /// What other files give parameters at a boot, after ours: the file, and the value.
     #[serde(skip)]
     pub others: BTreeMap<Key, (String, String)>,
+}
+
+impl Stored for Kernel {
+    const FORMAT: Format = Format::implicit("kernel record");
 }
 
 /// The files in which a host keeps what its kernel is given at a boot.
@@ -250,16 +255,16 @@ impl Kernel {
         }
     }
 
-    /// What the cluster remembers of a member's kernel; one that cannot be read is none.
-    pub fn noted(member: &Member) -> Option<Self> {
-        serde_json::from_str(member.config.get(NOTE)?).ok()
+    /// The record of a member's kernel in the member's configuration, if it has one.
+    pub fn noted(member: &Member) -> Option<Result<Self, FormatError>> {
+        member.config.get(NOTE).filter(|text| !text.is_empty()).map(format::decode)
     }
 
     /// The text of the note; none if there is nothing that an instance could miss.
     pub fn note(&self) -> Option<String> {
         let Self { parameters, modules, unknown, .. } = self;
         let is_empty = parameters.is_empty() && modules.is_empty() && unknown.is_empty();
-        (!is_empty).then(|| serde_json::to_string(self).expect("a kernel is a plain tree"))
+        (!is_empty).then(|| format::encode(self).expect("a kernel is a plain tree").to_string())
     }
 }
 
@@ -334,7 +339,7 @@ mod tests {
                 config: Config::from([(NOTE.to_owned(), kernel.for_good().note().unwrap())]),
                 ..Member::default()
             };
-            assert_eq!(said(&Kernel::noted(&member).unwrap()), said(&kernel));
+            assert_eq!(said(&Kernel::noted(&member).unwrap().unwrap()), said(&kernel));
         }
         assert_eq!(of("65530", "free", "loaded").for_good().note(), None);
     }

@@ -24,7 +24,10 @@ use stead_incus::{
     Client, Error, Scope, requests,
     types::{Instance, Member, Profile, Project},
 };
-use stead_model::{Failure, FailureKind};
+use stead_model::{
+    Failure, FailureKind,
+    format::{FormatError, NewerFormat},
+};
 use stead_placement::snapshot::{Bar, MemberName, Workload};
 
 /// How many members are asked, or changed, at the same time.
@@ -40,6 +43,15 @@ pub enum ContractError {
     /// Programs can be run on no member.
     #[error("there is no way to run programs on {}", .0.join(", "))]
     Unreachable(Vec<String>),
+    /// A newer Stead wrote the record of a member's kernel.
+    #[error("cannot read {NOTE} of member {member}")]
+    Newer {
+        /// The member.
+        member: String,
+        /// What this release does not understand.
+        #[source]
+        source: NewerFormat,
+    },
     /// A request failed.
     #[error("cannot {what}")]
     Ask {
@@ -55,12 +67,13 @@ impl Failure for ContractError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::NotClustered(_) | Self::Unreachable(_) => FailureKind::BadInput,
+            Self::Newer { .. } => FailureKind::Failed,
             Self::Ask { source, .. } => source.failure_kind(),
         }
     }
     fn hint(&self) -> Option<String> {
         match self {
-            Self::NotClustered(_) => None,
+            Self::NotClustered(_) | Self::Newer { .. } => None,
             Self::Unreachable(_) => Some("give one: --shell 'ssh root@{member}'".into()),
             Self::Ask { source, .. } => source.hint(),
         }
@@ -73,7 +86,7 @@ fn asking(what: &'static str) -> impl Fn(Error) -> ContractError {
 
 /// The kernels under members, by name, as far as they are known.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Kernels(BTreeMap<String, Kernel>);
+pub struct Kernels(BTreeMap<String, Result<Kernel, FormatError>>);
 
 impl Kernels {
     /// Asks where programs can be run; elsewhere, the cluster has a note of what [`apply`] could not give. Asks
@@ -90,7 +103,7 @@ impl Kernels {
                 true => Kernel::look(shell, &name, directory, &question).await.ok(),
                 false => None,
             };
-            Some((name, looked.or_else(|| Kernel::noted(member))?))
+            Some((name, looked.map(Ok).or_else(|| Kernel::noted(member))?))
         };
         let online = members.iter().copied().filter(|m| m.status != "Offline");
         let kernels: Vec<_> = stream::iter(online).map(ask).buffered(AT_ONCE).collect().await;
@@ -102,7 +115,16 @@ impl Kernels {
         if needs.is_empty() {
             return BTreeMap::new();
         }
-        self.0.iter().filter_map(|(name, k)| Some((MemberName(name.clone()), k.bar(needs)?))).collect()
+        let bar = |kernel: &Result<Kernel, FormatError>| match kernel {
+            Ok(kernel) => kernel.bar(needs),
+            // A record exists only for members that lack something.
+            Err(error) => Some(Bar::Parameter {
+                key: NOTE.to_owned(),
+                needs: "a readable record".to_owned(),
+                why: error.to_string(),
+            }),
+        };
+        self.0.iter().filter_map(|(name, kernel)| Some((MemberName(name.clone()), bar(kernel)?))).collect()
     }
 }
 
@@ -147,6 +169,11 @@ async fn observe(
         return Err(ContractError::NotClustered(client.endpoint().to_string()));
     }
     let members = client.members().await.map_err(asking("ask for the cluster's members"))?;
+    for member in &members {
+        if let Some(Err(FormatError::Newer(source))) = Kernel::noted(member) {
+            return Err(ContractError::Newer { member: member.server_name.clone(), source });
+        }
+    }
     let names = || members.iter().map(|m| &m.server_name);
     if !names().any(|name| shell.reaches(name)) {
         return Err(ContractError::Unreachable(names().cloned().collect()));

@@ -9,6 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_files::Durability;
+use stead_model::format::{Format, Stored};
 use stead_os::{PathContext, PathError};
 use stead_placement::snapshot::MemberName;
 
@@ -30,6 +31,10 @@ pub struct Progress {
     /// The boot of the present member's host before its reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_id: Option<String>,
+}
+
+impl Stored for Progress {
+    const FORMAT: Format = Format::new("host upgrade progress");
 }
 
 /// The member that an unfinished upgrade with these options may have taken away: until it is back, its cluster may fail to answer. Of which

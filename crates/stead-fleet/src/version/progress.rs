@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 use stead_files::Durability;
+use stead_model::format::{Format, Stored};
 use stead_os::{PathContext, PathError};
 use stead_placement::snapshot::MemberName;
 
@@ -32,6 +33,10 @@ pub struct Progress {
     /// The backup, once there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<PathBuf>,
+}
+
+impl Stored for Progress {
+    const FORMAT: Format = Format::new("engine upgrade progress");
 }
 
 /// The file of a cluster's upgrade, held by this run.

@@ -12,6 +12,7 @@ use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use std::{io, os::fd::OwnedFd, path::Path, sync::Arc, time::Duration};
 use stead_model::Bytes;
+use stead_model::format::{Format, Stored};
 
 /// What a backend's machines get where a cluster file leaves it open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +67,10 @@ pub struct Traffic {
     pub received: Option<Bytes>,
     /// Sent by its interfaces, where that is counted.
     pub sent: Option<Bytes>,
+}
+
+impl Stored for Traffic {
+    const FORMAT: Format = Format::new("traffic counters");
 }
 
 /// Devices of a running machine whose limits have changed, by their place in its spec.

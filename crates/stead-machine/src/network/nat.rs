@@ -25,6 +25,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_model::ClusterName;
+use stead_model::format::{Format, Stored};
 use stead_os::{CommandError, PathContext, PathError, Program};
 
 /// Name of the uplink inside the namespace.
@@ -74,6 +75,10 @@ struct Plan {
     table: String,
     v4: Ipv4Net,
     v6: Ipv6Net,
+}
+
+impl Stored for Plan {
+    const FORMAT: Format = Format::new("NAT plan");
 }
 
 /// What would be chosen at the `n`th try, from the cluster's name alone.

@@ -6,6 +6,7 @@ use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
 };
+use stead_model::format::{Format, Stored};
 use stead_model::{ClusterName, MacAddress, NodeName, cluster::Publish};
 
 /// One cluster's network on this host. Written as `<dir>/network.json`.
@@ -20,6 +21,10 @@ pub struct HostNetworkSpec {
     pub bridges: Vec<BridgeSpec>,
     /// Published ports, listened on in the host's own network namespace.
     pub publish: Vec<PublishTarget>,
+}
+
+impl Stored for HostNetworkSpec {
+    const FORMAT: Format = Format::implicit("network spec");
 }
 
 impl HostNetworkSpec {
@@ -97,4 +102,8 @@ pub struct NetworkState {
     /// What on the host keeps some of it from working.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+}
+
+impl Stored for NetworkState {
+    const FORMAT: Format = Format::new("network state");
 }

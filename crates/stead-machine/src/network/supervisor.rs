@@ -26,6 +26,7 @@ use std::{
     process::{Command, Stdio},
     time::{Duration, Instant},
 };
+use stead_model::format::Plain;
 use stead_os::{PathContext, chain, command};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -90,7 +91,7 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
     let mut me = Supervisor {
         gate: Gate::open(netns).at("publish ports of", &dir)?,
         forwarders: Vec::new(),
-        ports: files::read_json(&dir.join("ports.json")).unwrap_or_default(),
+        ports: files::read_json::<Plain<_>>(&dir.join("ports.json")).unwrap_or_default().0,
         config: None,
         dnsmasq: None,
         relay: None,
@@ -242,7 +243,7 @@ impl Supervisor {
             self.forwarders.push(forwarder);
         }
         let path = self.spec.dir.join("ports.json");
-        files::write_json(&path, &self.ports, Durability::Volatile).at("write", &path)?;
+        files::write_json(&path, &Plain(self.ports.clone()), Durability::Volatile).at("write", &path)?;
         first_failure.map_or(Ok(()), Err)
     }
 

@@ -8,7 +8,6 @@ use crate::{
     vm::VmSpec,
 };
 use rustix::process::Signal;
-use serde::Serialize;
 use std::{
     ffi::OsStr,
     fs, io,
@@ -17,6 +16,7 @@ use std::{
     time::Duration,
 };
 use stead_model::cluster::Backend;
+use stead_model::format::Stored;
 use stead_os::PathContext;
 
 /// A supervisor writes its state at once; the rest is for an overloaded host.
@@ -64,7 +64,7 @@ pub fn spawn_alone(exe: &Path, spec: &VmSpec, tied: bool) -> Result<i32, Machine
     start(exe, dir, spec, if tied { &[ALONE, TIED] } else { &[ALONE] })
 }
 
-fn start(exe: &Path, dir: &Path, spec: &impl Serialize, flags: &[&str]) -> Result<i32, MachineError> {
+fn start(exe: &Path, dir: &Path, spec: &impl Stored, flags: &[&str]) -> Result<i32, MachineError> {
     let file = dir.join("machine.json");
     files::write_json(&file, spec, Durability::Durable).at("write", &file)?;
     let mut args = vec![OsStr::new("machine"), OsStr::new("supervise"), file.as_os_str()];

@@ -37,6 +37,7 @@ use stead_incus::{
     },
     types::{Config, ImageAlias, Instance, Member, Network, Volume},
 };
+use stead_model::format::Plain;
 use stead_model::{
     RemoteName,
     node::{NamespaceBoot, Neighbour},
@@ -350,7 +351,7 @@ impl<'a> Site<'a> {
             let mut noted = self.noted_images()?;
             noted.insert(fingerprint.clone());
             let file = self.hosting.network.join(IMAGES);
-            stead_files::write_json(&file, &noted, Durability::Durable).at("write", &file)?;
+            stead_files::write_json(&file, &Plain(noted), Durability::Durable).at("write", &file)?;
             let uploaded = async {
                 self.client.upload_image(PROJECT, &metadata, Some(&root)).await?;
                 self.client.set_image_alias(PROJECT, &alias, &fingerprint).await
@@ -371,7 +372,7 @@ impl<'a> Site<'a> {
     /// Fingerprints of all images that were ever sent.
     fn noted_images(&self) -> Result<BTreeSet<String>> {
         let file = self.hosting.network.join(IMAGES);
-        Ok(stead_files::read_json(&file).at("read", &file)?.unwrap_or_default())
+        Ok(stead_files::read_json::<Plain<_>>(&file).at("read", &file)?.unwrap_or_default().0)
     }
 
     /// The bridges of an instance's own member. Those of all members have the same addresses, and since Incus 6.0.5 not the same
@@ -536,12 +537,12 @@ fn is_bound(volume: &Volume) -> bool {
 /// The name of a disk's volume, which is noted where other backends have the disk: a node whose disks are put aside gets new ones.
 fn volume_name(instance: &str, disk: &MachineDisk) -> Result<String> {
     let path = disk.path.with_extension("volume");
-    if let Some(name) = stead_files::read_json(&path).at("read", &path)? {
+    if let Some(Plain(name)) = stead_files::read_json(&path).at("read", &path)? {
         return Ok(name);
     }
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let name = format!("{instance}-{}-{:x}", disk.serial, now.as_millis());
-    stead_files::write_json(&path, &name, Durability::Durable).at("write", &path)?;
+    stead_files::write_json(&path, &Plain(name.clone()), Durability::Durable).at("write", &path)?;
     Ok(name)
 }
 

@@ -22,6 +22,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
+use stead_model::format::Plain;
 use stead_model::{Bytes, MacAddress, machine::MachineType};
 use stead_os::{
     PathContext, chain,
@@ -78,12 +79,12 @@ pub(super) fn suspended(dir: &Path) -> PathBuf {
 
 /// The interfaces in [`SHARED`].
 pub(super) fn shared(dir: &Path) -> Vec<MacAddress> {
-    files::read_json(&dir.join(SHARED)).unwrap_or_default()
+    files::read_json::<Plain<_>>(&dir.join(SHARED)).unwrap_or_default().0
 }
 
 /// What [`TYPE`] says.
 pub(super) fn suspended_type(dir: &Path) -> Option<String> {
-    files::read_json(&dir.join(TYPE))
+    files::read_json::<Plain<_>>(&dir.join(TYPE))?.0
 }
 
 impl Live for Qemu {
@@ -132,11 +133,12 @@ impl Live for Qemu {
             let is_shared = |nic: &&Nic| chardevs.iter().any(|chardev| chardev.label == nic_ids(nic.mac)[1]);
             let shared: Vec<MacAddress> = vm.nics.iter().filter(is_shared).map(|nic| nic.mac).collect();
             let path = vm.dir.join(SHARED);
-            files::write_json(&path, &shared, Durability::Durable).at("write", &path)?;
+            files::write_json(&path, &Plain(shared), Durability::Durable).at("write", &path)?;
             let class = qmp.execute(&QomGet { path: "/machine", property: "type" }, PATIENCE);
             let (class, path) = (class.await.map_err(refused)?, vm.dir.join(TYPE));
             let version = class.as_str().and_then(|class| class.strip_suffix("-machine"));
-            files::write_json(&path, &version, Durability::Durable).at("write", &path)?;
+            files::write_json(&path, &Plain(version.map(str::to_owned)), Durability::Durable)
+                .at("write", &path)?;
             let new = vm.dir.join(NEW_SUSPENDED);
             let written = template::save(&qmp, &vm.dir, NEW_SUSPENDED).await;
             let kept = written.map_err(|e| MachineError::Qemu(chain(&e))).and_then(|()| {

@@ -26,6 +26,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
+use stead_model::format::{Format, Stored};
 use stead_os::{PathContext, chain};
 
 /// How long the supervisor may take to apply a change; usually it takes a few milliseconds.
@@ -42,6 +43,10 @@ pub struct WiresState {
     pub is_settled: bool,
     /// Links with faults.
     pub wires: Vec<WireState>,
+}
+
+impl Stored for WiresState {
+    const FORMAT: Format = Format::new("link state");
 }
 
 /// A link with faults.

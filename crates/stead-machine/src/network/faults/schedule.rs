@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, time::Duration};
 use stead_model::faults::Faults;
+use stead_model::format::{Format, Stored};
 
 /// The host's end of a link between a machine and a network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -91,6 +92,10 @@ pub struct Schedule {
     /// Start of the timeline in microseconds since this host's boot; if absent, it does not run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub began_us: Option<u64>,
+}
+
+impl Stored for Schedule {
+    const FORMAT: Format = Format::implicit("fault schedule");
 }
 
 impl Schedule {

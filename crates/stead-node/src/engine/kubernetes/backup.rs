@@ -26,6 +26,7 @@ use std::{
     time::Duration,
 };
 use stead_model::agent::BACKUP;
+use stead_model::format;
 use stead_os::Program;
 use tokio::time::timeout;
 
@@ -95,7 +96,7 @@ impl Member {
         let keys = backup.join(KEYS);
         let keys = blocking(move || {
             let text = fs::read(&keys).map_err(|e| (keys.clone(), e))?;
-            let keys: pki::ClusterKeys = serde_json::from_slice(&text).map_err(|e| (keys, e.into()))?;
+            let keys: pki::ClusterKeys = format::decode(text).map_err(|e| (keys, e.into()))?;
             remove(&folder)?;
             renew(&old)?;
             // Of a node that never was a member there are none.
@@ -188,7 +189,7 @@ fn renew(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
 
 fn write_keys(folder: &Path, keys: &pki::ClusterKeys) -> Result<(), (PathBuf, io::Error)> {
     let path = folder.join(KEYS);
-    let text = serde_json::to_vec(keys).map_err(io::Error::from);
+    let text = format::encode(keys).map(|json| json.to_string().into_bytes()).map_err(io::Error::from);
     text.and_then(|text| files::replace(&path, &text)).map_err(|e| (path, e))
 }
 
@@ -198,7 +199,7 @@ fn take(directory: &Path) -> Result<(), (PathBuf, io::Error)> {
     let next = directory.join(NEXT);
     let path = next.join(KEYS);
     let text = fs::read(&path).map_err(|e| (path.clone(), e))?;
-    let keys: pki::ClusterKeys = serde_json::from_slice(&text).map_err(|e| (path, e.into()))?;
+    let keys: pki::ClusterKeys = format::decode(text).map_err(|e| (path, e.into()))?;
     let folder = directory.join(components::DATABASE);
     move_in(&next.join(DATABASE), &folder.join(DATABASE), &directory.join(REPLACED).join(DATABASE))
         .map_err(|e| (folder, e))?;

@@ -7,6 +7,7 @@ use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
 };
+use stead_model::format::{self, Format, Stored};
 
 /// Name of the file in the engine's directory.
 const FILE: &str = "stead.json";
@@ -45,6 +46,10 @@ pub struct Memory {
     pub replacing: bool,
 }
 
+impl Stored for Memory {
+    const FORMAT: Format = Format::new("Kubernetes membership record");
+}
+
 /// The file.
 #[derive(Debug, Clone)]
 pub struct MemoryFile(PathBuf);
@@ -61,7 +66,7 @@ impl MemoryFile {
     /// It cannot be read or is damaged: then nobody knows whether the state beside it is in use.
     pub fn read(&self) -> io::Result<Memory> {
         match fs::read(&self.0) {
-            Ok(text) => Ok(serde_json::from_slice(&text)?),
+            Ok(text) => Ok(format::decode(text)?),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Memory::default()),
             Err(e) => Err(e),
         }
@@ -72,6 +77,6 @@ impl MemoryFile {
     /// # Errors
     /// Those of writing.
     pub fn write(&self, memory: &Memory) -> io::Result<()> {
-        files::replace(&self.0, &serde_json::to_vec_pretty(memory)?)
+        files::replace(&self.0, &serde_json::to_vec_pretty(&format::encode(memory)?)?)
     }
 }

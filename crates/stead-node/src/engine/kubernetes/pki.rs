@@ -10,6 +10,7 @@ use rcgen::{
 };
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
+use stead_model::format::{Format, Stored};
 use time::{Duration, OffsetDateTime};
 
 /// Longer than any cluster is expected to live.
@@ -64,6 +65,10 @@ pub struct ClusterKeys {
     pub service_accounts: Pair,
     /// Key with which Secrets are encrypted in etcd: 32 bytes, base64.
     pub encryption: Secret,
+}
+
+impl Stored for ClusterKeys {
+    const FORMAT: Format = Format::implicit("Kubernetes key file");
 }
 
 /// Text that is never shown.

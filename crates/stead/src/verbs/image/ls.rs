@@ -17,7 +17,11 @@ pub struct Ls {
 
 impl Run for Ls {
     fn run(self, app: &App) -> Result<Exit> {
-        let list = app.host.store()?.list()?;
+        let store = app.host.store()?;
+        for (name, error) in store.newer_images()? {
+            app.output.note(format_args!("warning: {name} is not listed: {}", stead_os::chain(&error)));
+        }
+        let list = store.list()?;
         if self.json {
             app.output.json(&list)?;
             return Ok(Exit::SUCCESS);
