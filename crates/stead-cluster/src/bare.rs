@@ -7,6 +7,7 @@ use crate::{
     ClusterError, Events, Host, Layout, Record,
     blocking::blocking,
     desired::{self, Inputs},
+    dial::HostDialer,
     files,
     health::{is_online, serves},
     identities::{self, Pki},
@@ -14,8 +15,13 @@ use crate::{
     prepare::{UpRequest, overlay_layers},
 };
 use futures_util::future::join_all;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use stead_agent::{Client, DirectDialer};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+    time::Duration,
+};
+use stead_agent::{Client, ClientError};
 use stead_model::{
     ClusterName, Digest, ImageName, MacAddress, NodeName, NodeSpec,
     agent::{EngineState, JoinRequest, JoinTokenRequest},
@@ -56,7 +62,7 @@ pub(crate) fn agent(
     let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
     let Some(address) = spec.as_ref().and_then(observe::agent_address) else { return Ok(None) };
     let operator = identities::operator(&layout)?;
-    Ok(Some(Client::new(&operator, node, address, Arc::new(DirectDialer))?))
+    Ok(Some(Client::new(&operator, node, address, Arc::new(HostDialer))?))
 }
 
 /// A node and the machine that it is for.
@@ -228,18 +234,46 @@ impl BareCluster {
         }
         let operator = identities::operator(&self.layout)?;
         let mut agents = Vec::new();
-        for node in &self.nodes {
+        for node in self.nodes.iter().filter(|node| node.spec.engine.is_some()) {
             if let Some(address) = observe::agent_address(&node.spec) {
-                agents.push(Client::new(&operator, &node.spec.name, address, Arc::new(DirectDialer))?);
+                agents.push(Client::new(&operator, &node.spec.name, address, Arc::new(HostDialer))?);
             }
         }
-        // What was said of a node last, so that it is said once.
-        let mut said: BTreeMap<NodeName, String> = BTreeMap::new();
+        // The last problem reported for each node, so that each is reported once.
+        let mut reported: BTreeMap<NodeName, String> = BTreeMap::new();
+        let mut report = |node: &NodeName, problem: String| {
+            if reported.insert(node.clone(), problem.clone()).as_ref() != Some(&problem) {
+                events.warning(problem);
+            }
+        };
+        let mut has_answered = BTreeSet::new();
         loop {
-            let states = join_all(
-                agents.iter().map(|agent| async move { agent.engine().await.ok().map(|e| e.state) }),
-            )
-            .await;
+            let answers = join_all(agents.iter().map(Client::engine)).await;
+            let mut states = Vec::with_capacity(answers.len());
+            for (agent, answer) in agents.iter().zip(answers) {
+                let node = agent.node();
+                match &answer {
+                    Ok(status) => {
+                        has_answered.insert(node.clone());
+                        if status.state == EngineState::Failed {
+                            let why = status.detail.as_deref().unwrap_or("no reason was given");
+                            report(node, format!("the engine of {node} failed: {why}"));
+                        }
+                    }
+                    Err(e) if is_not_booted(e) && !has_answered.contains(node) => {}
+                    Err(e) if is_not_booted(e) => report(node, format!("{node} no longer answers")),
+                    Err(e) => {
+                        // A node in rescue has no engine, and its status has the reason.
+                        let rescue = match e.is_unreachable() {
+                            true => None,
+                            false => agent.status().await.ok().and_then(|status| status.rescue),
+                        };
+                        let rescue = rescue.map(|why| format!("{node} is in rescue: {why}"));
+                        report(node, rescue.unwrap_or_else(|| crate::error::chain(e)));
+                    }
+                }
+                states.push(answer.ok().map(|status| status.state));
+            }
             for (agent, state) in agents.iter().zip(&states) {
                 if state.is_some_and(is_online) && self.record.members.insert(agent.node().clone()) {
                     self.record.save(&self.layout)?;
@@ -254,10 +288,7 @@ impl BareCluster {
                 let name = node.node();
                 events.node(name, "joining", format!("through {}", member.node()));
                 if let Err(e) = self.join(node, member).await {
-                    let why = crate::error::chain(&e);
-                    if said.insert(name.clone(), why.clone()).as_ref() != Some(&why) {
-                        events.warning(format!("{name} cannot join: {why}"));
-                    }
+                    report(name, format!("{name} cannot join: {}", crate::error::chain(&e)));
                 }
             }
             tokio::time::sleep(LOOK).await;
@@ -278,6 +309,11 @@ impl BareCluster {
         node.join(&JoinRequest { token }).await?;
         Ok(())
     }
+}
+
+/// Whether an error is expected from a machine that is off or still booting.
+fn is_not_booted(error: &ClientError) -> bool {
+    matches!(error, ClientError::Unreachable { source, .. } if source.kind() != io::ErrorKind::NetworkUnreachable)
 }
 
 /// An image as bare machines boot it, with these layers over its own. Making it may take seconds, which others need not wait for.

@@ -1,4 +1,6 @@
-//! Connections to agents, which listen inside the cluster's own network namespace.
+//! Connections to agents: inside a cluster's own network namespace, or from the host's to bare-metal nodes.
+//!
+//! Both diallers apply [`stead_os::route`] before every connection.
 
 use crate::blocking::blocking;
 use std::{
@@ -12,6 +14,7 @@ use std::{
 use stead_agent::{Client, ClientError, Dial, Identity};
 use stead_machine::netns::{self, AddressFamily};
 use stead_model::NodeName;
+use stead_os::route::{self, RouteError, Routes};
 use tokio::{
     net::TcpSocket,
     time::{Instant, timeout},
@@ -36,7 +39,8 @@ pub struct NetnsDialer {
 #[derive(Debug)]
 struct Spare {
     family: AddressFamily,
-    sockets: Vec<TcpStream>,
+    /// Each with the routing table of the namespace that it was created in.
+    sockets: Vec<(TcpStream, Arc<Routes>)>,
     /// How many are made the next time: more each time, as one client connects to one node and another to a thousand.
     next: usize,
 }
@@ -48,15 +52,15 @@ impl NetnsDialer {
         Self { netns: netns.into(), spare: Mutex::new(spare) }
     }
 
-    /// A socket in the namespace, and whether it was made just now.
-    async fn socket(&self, address: SocketAddr) -> io::Result<(TcpSocket, bool)> {
+    /// A socket in the namespace, its routing table, and whether it was made just now.
+    async fn socket(&self, address: SocketAddr) -> io::Result<(TcpSocket, Arc<Routes>, bool)> {
         let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let count = {
             let mut spare = self.spare();
             if spare.family == family
-                && let Some(socket) = spare.sockets.pop()
+                && let Some((socket, routes)) = spare.sockets.pop()
             {
-                return Ok((TcpSocket::from_std_stream(socket), false));
+                return Ok((TcpSocket::from_std_stream(socket), routes, false));
             }
             let count = spare.next;
             spare.next = (count * 2).min(MOST_AT_ONCE);
@@ -64,15 +68,16 @@ impl NetnsDialer {
         };
         let netns = self.netns.clone();
         let made = blocking("enter a network namespace", move || netns::sockets(&netns, family, count));
-        let mut sockets = made.await.map_err(io::Error::other)??;
+        let (mut sockets, routes) = made.await.map_err(io::Error::other)??;
+        let routes = Arc::new(routes);
         let socket = sockets.pop().ok_or(io::ErrorKind::NotFound)?;
         let mut spare = self.spare();
         if spare.family != family {
             spare.sockets.clear();
             spare.family = family;
         }
-        spare.sockets.extend(sockets);
-        Ok((TcpSocket::from_std_stream(socket), true))
+        spare.sockets.extend(sockets.into_iter().map(|socket| (socket, Arc::clone(&routes))));
+        Ok((TcpSocket::from_std_stream(socket), routes, true))
     }
 
     fn spare(&self) -> std::sync::MutexGuard<'_, Spare> {
@@ -84,9 +89,13 @@ impl NetnsDialer {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut patience = FIRST_TRY;
         loop {
-            let (socket, is_new) = self.socket(address).await?;
+            let (socket, routes, is_new) = self.socket(address).await?;
+            let connect = async {
+                routes.check(address.ip(), &[])?;
+                socket.connect(address).await
+            };
             let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-            match timeout(patience.min(left), socket.connect(address)).await {
+            match timeout(patience.min(left), connect).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 // The namespace may have been made anew since these sockets were.
                 Ok(Err(_)) if !is_new => self.spare().sockets.clear(),
@@ -110,6 +119,29 @@ impl Dial for NetnsDialer {
             let stream = self.connect(address).await?;
             stream.set_nodelay(true)?;
             Ok(stream)
+        })
+    }
+}
+
+/// Dials bare-metal nodes from the host's network namespace.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HostDialer;
+
+impl HostDialer {
+    /// Checks that the address is on-link, or that the user named a route to it.
+    pub(crate) fn check(address: SocketAddr) -> Result<(), RouteError> {
+        route::check(address.ip(), &route::routed_networks()?)
+    }
+}
+
+impl Dial for HostDialer {
+    fn dial(
+        &self,
+        address: SocketAddr,
+    ) -> Pin<Box<dyn Future<Output = io::Result<tokio::net::TcpStream>> + Send + '_>> {
+        Box::pin(async move {
+            Self::check(address).map_err(RouteError::with_remedy)?;
+            tokio::net::TcpStream::connect(address).await
         })
     }
 }

@@ -3,6 +3,10 @@
 //! Owns the files (the key of this host's certificate is in them: mode 0600), the certificate that is made for a cluster,
 //! and the steps from a one-time token to a cluster that answers. Does not own what the cluster is used for.
 
+mod routes;
+
+pub use routes::probe_members;
+
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
@@ -16,7 +20,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 use stead_files::Durability;
-use stead_incus::{Client, Endpoint, Error, Identity, TrustToken, requests, tls, token::TokenError};
+use stead_incus::{
+    Client, Endpoint, Error, Identity, TrustToken, quorum::Known, requests, tls, token::TokenError,
+};
 use stead_model::format::{Format, Stored};
 use stead_model::{Failure, FailureKind, RemoteName};
 use stead_os::{PathContext, PathError, chain};
@@ -39,6 +45,9 @@ const PORT: u16 = 8443;
 pub struct Remote {
     /// `address:port` of members, in the order in which they are tried.
     pub addresses: Vec<String>,
+    /// How many of the first addresses the user named, in the token or with `--address`; the cluster listed the others. 1 if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub named: Option<usize>,
     /// SHA-256 of the only certificate that is accepted, hexadecimal.
     pub fingerprint: String,
     /// Certificate of this host for the cluster, PEM.
@@ -276,7 +285,27 @@ impl Remote {
         Err(RemoteError::Unreachable { others, source })
     }
 
+    fn named_addresses(&self) -> &[String] {
+        &self.addresses[..self.named.unwrap_or(1).min(self.addresses.len())]
+    }
+
+    /// Checks that this host may connect to an address of the cluster.
+    ///
+    /// # Errors
+    /// The user did not name it, and it is neither on-link nor on a route that the user named.
+    pub async fn check_route(&self, address: &str) -> io::Result<()> {
+        let checked = tokio::time::timeout(ADDRESS_TIMEOUT, routes::check(address, self.named_addresses()));
+        checked.await.map_err(|_| io::ErrorKind::TimedOut)?
+    }
+
+    /// Whether this host may connect to all of these members.
+    pub async fn may_probe(&self, known: &Known) -> bool {
+        routes::permit_all(known, self.named_addresses()).await
+    }
+
     async fn connect_to(&self, address: &str) -> Result<Client, Error> {
+        let permitted = self.check_route(address).await;
+        permitted.map_err(|source| Error::Connect { endpoint: address.to_owned(), source })?;
         let endpoint = Endpoint::Https {
             address: address.to_owned(),
             fingerprint: self.fingerprint.clone(),
@@ -357,6 +386,7 @@ pub async fn trust(
         certificate(&token.client_name, now.into()).map_err(RemoteError::Certificate)?;
     let mut remote = Remote {
         addresses: given.iter().map(|a| with_port(a)).collect(),
+        named: (given.len() > 1).then_some(given.len()),
         fingerprint: token.fingerprint.clone(),
         certificate_pem,
         key_pem,
@@ -413,7 +443,13 @@ mod tests {
 
     fn remote() -> Remote {
         let (certificate_pem, key_pem) = certificate("me", SystemTime::now().into()).unwrap();
-        Remote { addresses: vec!["10.0.0.1:8443".into()], fingerprint: "ab".into(), certificate_pem, key_pem }
+        Remote {
+            addresses: vec!["10.0.0.1:8443".into()],
+            named: None,
+            fingerprint: "ab".into(),
+            certificate_pem,
+            key_pem,
+        }
     }
 
     #[test]

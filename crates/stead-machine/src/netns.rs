@@ -18,6 +18,7 @@ use std::{
     os::fd::{AsFd, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
 };
+use stead_os::route::Routes;
 
 /// Where `ip netns` looks.
 const DIR: &str = "/run/netns";
@@ -97,11 +98,13 @@ fn share() -> io::Result<()> {
     }
 }
 
-/// Makes TCP sockets, not connected and not blocking, in the named namespace. They stay in it, and may be used anywhere.
-pub fn sockets(netns: &str, family: AddressFamily, count: usize) -> io::Result<Vec<TcpStream>> {
+/// Makes TCP sockets, not connected and not blocking, in the named namespace, and opens its routing table. They stay in it, and may
+/// be used anywhere.
+pub fn sockets(netns: &str, family: AddressFamily, count: usize) -> io::Result<(Vec<TcpStream>, Routes)> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     inside(open(netns)?.as_fd(), || {
-        (0..count).map(|_| Ok(socket_with(family, SocketType::STREAM, flags, None)?.into())).collect()
+        let sockets = (0..count).map(|_| Ok(socket_with(family, SocketType::STREAM, flags, None)?.into()));
+        Ok((sockets.collect::<io::Result<_>>()?, Routes::open()?))
     })
 }
 

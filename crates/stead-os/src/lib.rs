@@ -1,6 +1,6 @@
 //! Operations on Linux that more than one crate of Stead needs.
 //!
-//! Owns mechanism only: reading the mount table, attaching loop devices, partition tables, entering cgroups, running programs,
+//! Owns mechanism only: reading the mount table, attaching loop devices, partition tables, route lookups, entering cgroups, running programs,
 //! speaking QMP, and errors that show their file and causes. Makes no decisions, keeps no state, and depends on no other crate
 //! of Stead.
 
@@ -17,6 +17,7 @@ pub mod packet;
 #[cfg(feature = "qmp")]
 pub mod qmp;
 mod resolve;
+pub mod route;
 #[cfg(feature = "qmp")]
 pub mod socket;
 

@@ -94,12 +94,12 @@ impl Aim {
     async fn connect(&self) -> io::Result<TcpStream> {
         let count = self.targets.len();
         if count == 1 {
-            return TcpStream::connect(self.targets[0]).await;
+            return connect_to_node(self.targets[0]).await;
         }
         let first = self.answers.load(Ordering::Relaxed);
         let mut failure = io::ErrorKind::NotFound.into();
         for at in (first..first + count).map(|at| at % count) {
-            let connecting = tokio::time::timeout(NEXT_PATIENCE, TcpStream::connect(self.targets[at])).await;
+            let connecting = tokio::time::timeout(NEXT_PATIENCE, connect_to_node(self.targets[at])).await;
             match connecting.map_err(|_| io::ErrorKind::TimedOut.into()).flatten() {
                 Ok(node) => {
                     self.answers.store(at, Ordering::Relaxed);
@@ -114,6 +114,12 @@ impl Aim {
         }
         Err(failure)
     }
+}
+
+/// Connects within the cluster's networks, never through the default route that NAT adds.
+async fn connect_to_node(target: SocketAddr) -> io::Result<TcpStream> {
+    stead_os::route::check(target.ip(), &[])?;
+    TcpStream::connect(target).await
 }
 
 /// A machine that was killed does not close its connections. Where another could answer, the client's end is closed soon.

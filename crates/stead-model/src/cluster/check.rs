@@ -310,6 +310,10 @@ fn networks(networks: &[Network]) -> Result<(), Fault> {
     for (i, network) in networks.iter().enumerate() {
         let name = network.name.as_str();
         let fail = |key: &str, why: String| Err((format!("networks[{i}].{key}"), why));
+        if i == 0 && network.host == Some(0) {
+            let why = "the first network needs an address for this host, because agents are reached on it: remove `host: 0`";
+            return fail("host", why.to_owned());
+        }
         if TAKEN_LINKS.contains(&name) {
             return fail("name", format!("{name:?} is a name that the kernel uses itself"));
         }
@@ -502,6 +506,7 @@ mod tests {
             (node("10.0.0.1"), 9, "is this host's"),
             (node("10.0.0.3"), 11, "is already that of a"),
             ("nodes: 1\nnetworks:\n- {name: lo, ipv4: 10.0.0.0/24}\n".to_owned(), 5, "the kernel uses itself"),
+            ("nodes: 1\nnetworks:\n- {name: a, ipv4: 10.0.0.0/24, nat: true, host: 0}\n".to_owned(), 5, "networks[0].host: the first network needs"),
             ("nodes: 1\nnetworks:\n- {name: 1a, ipv4: 10.0.0.0/24}\n".to_owned(), 5, "begin with a letter"),
             ("nodes: 1\nnetworks:\n- {name: a, ipv4: 127.0.0.0/24}\n".to_owned(), 5, "is loopback"),
             ("nodes: 1\nnetworks:\n- {name: a, ipv4: 224.0.0.0/24}\n".to_owned(), 5, "is multicast"),

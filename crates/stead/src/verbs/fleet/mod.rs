@@ -187,7 +187,11 @@ impl Target {
         Box::pin(async move {
             match &self.cluster {
                 Some(cluster) => client_env::greet(&app.host, cluster).await.unwrap_or_default(),
-                None => known.greet().await,
+                None => match self.remote.as_ref().map(|name| remotes(app).get(name)) {
+                    None => known.greet().await,
+                    Some(Ok(remote)) if remote.may_probe(&known).await => known.greet().await,
+                    Some(_) => Vec::new(),
+                },
             }
         })
     }

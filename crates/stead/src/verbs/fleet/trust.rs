@@ -43,6 +43,15 @@ impl Run for Trust {
         let (remote, projects) =
             app.wait(async { Ok(remote::trust(&token, &self.address, SystemTime::now()).await?) })?;
         remotes.put(&self.name, &remote)?;
+        app.wait(async {
+            for address in &remote.addresses {
+                if let Err(e) = remote.check_route(address).await {
+                    app.output
+                        .note(format!("warning: member address {address} is not used for failover: {e}"));
+                }
+            }
+            Ok(())
+        })?;
         let name = &self.name;
         match projects {
             None => {

@@ -1,0 +1,249 @@
+//! The rule for connections to node addresses: the address must be on-link, or the user must have named a route to it.
+//!
+//! Node addresses are usually private. If only the default route matches one, a connection reaches an unrelated host that
+//! happens to have the same address. This module asks the kernel which route matches (rtnetlink(7)); it sends no packet.
+
+use ipnet::IpNet;
+use rustix::{
+    io::Errno,
+    net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with},
+};
+use std::{
+    io,
+    net::IpAddr,
+    os::fd::OwnedFd,
+    sync::{Mutex, PoisonError},
+};
+
+/// The environment variable that lists prefixes or addresses which may be reached through the default route.
+pub const ROUTED_NETWORKS: &str = "STEAD_ROUTED_NETWORKS";
+
+/// Routes with shorter prefixes count as default routes: VPN clients install `0.0.0.0/1` and `128.0.0.0/1`, or `2000::/3`.
+const SHORTEST_PREFIX: u8 = 7;
+/// Lengths of `struct nlmsghdr` and `struct rtmsg`.
+const HEADER: usize = 16;
+const RTMSG: usize = 12;
+/// Return the matching table entry instead of a host route (linux/rtnetlink.h).
+const RTM_F_FIB_MATCH: u32 = 0x2000;
+
+/// Why no connection is attempted.
+#[derive(Debug, thiserror::Error)]
+pub enum RouteError {
+    /// Only a default route matches.
+    #[error("no connection to {0} was attempted: it is not on-link, and only the default route matches it")]
+    DefaultRoute(IpAddr),
+    /// No route matches, or the matching route rejects packets.
+    #[error("there is no route to {0}")]
+    NoRoute(IpAddr),
+    /// The kernel could not be queried.
+    #[error("cannot look up the route to {address}")]
+    Lookup {
+        /// The destination.
+        address: IpAddr,
+        /// The netlink error.
+        #[source]
+        source: io::Error,
+    },
+    /// [`ROUTED_NETWORKS`] has an invalid entry.
+    #[error("{ROUTED_NETWORKS}: {0:?} is not an address or a prefix such as 10.0.0.0/24")]
+    Setting(String),
+}
+
+impl RouteError {
+    /// How a user can permit the connection from the host's own network namespace.
+    pub fn remedy(&self) -> Option<String> {
+        match self {
+            Self::DefaultRoute(address) => Some(format!(
+                "give this host an address in that network or a specific route to it; if the default route does lead there, \
+                 set {ROUTED_NETWORKS}={}",
+                subnet(*address)
+            )),
+            Self::NoRoute(_) => Some("give this host an address in that network or a route to it".to_owned()),
+            Self::Lookup { .. } | Self::Setting(_) => None,
+        }
+    }
+
+    /// Converts it for a dialler, whose error has no separate hint: the remedy becomes part of the message.
+    pub fn with_remedy(self) -> io::Error {
+        match self.remedy() {
+            Some(remedy) => io::Error::new(io::ErrorKind::NetworkUnreachable, format!("{self}; {remedy}")),
+            None => self.into(),
+        }
+    }
+}
+
+impl From<RouteError> for io::Error {
+    fn from(error: RouteError) -> Self {
+        Self::new(io::ErrorKind::NetworkUnreachable, error)
+    }
+}
+
+/// The /24 or /64 that contains an address.
+pub fn subnet(address: IpAddr) -> IpNet {
+    IpNet::new_assert(address, if address.is_ipv4() { 24 } else { 64 }).trunc()
+}
+
+/// The prefixes in [`ROUTED_NETWORKS`], separated by commas or spaces.
+///
+/// # Errors
+/// [`RouteError::Setting`].
+pub fn routed_networks() -> Result<Vec<IpNet>, RouteError> {
+    parse_networks(&std::env::var_os(ROUTED_NETWORKS).unwrap_or_default().to_string_lossy())
+}
+
+fn parse_networks(text: &str) -> Result<Vec<IpNet>, RouteError> {
+    let parse = |entry: &str| {
+        let network = entry.parse().or_else(|_| entry.parse::<IpAddr>().map(IpNet::from));
+        network.map_err(|_| RouteError::Setting(entry.chars().take(60).collect()))
+    };
+    text.split([',', ' ']).filter(|entry| !entry.is_empty()).map(parse).collect()
+}
+
+/// Checks a destination against the routing table of the calling thread's network namespace. See [`Routes::check`].
+///
+/// # Errors
+/// [`RouteError`].
+pub fn check(address: IpAddr, routed: &[IpNet]) -> Result<(), RouteError> {
+    if address.to_canonical().is_loopback() {
+        return Ok(());
+    }
+    Routes::open().map_err(|source| RouteError::Lookup { address, source })?.check(address, routed)
+}
+
+/// The routing table of the network namespace in which it was opened. Usable from any thread.
+#[derive(Debug)]
+pub struct Routes(Mutex<OwnedFd>);
+
+impl Routes {
+    /// Opens the table of the calling thread's network namespace. Needs no privileges.
+    ///
+    /// # Errors
+    /// The netlink socket cannot be created.
+    pub fn open() -> io::Result<Self> {
+        let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
+        Ok(Self(Mutex::new(socket)))
+    }
+
+    /// Permits a destination that is local, on-link or matched by a specific route. The default route is accepted only for
+    /// destinations in `routed`.
+    ///
+    /// # Errors
+    /// [`RouteError`].
+    pub fn check(&self, address: IpAddr, routed: &[IpNet]) -> Result<(), RouteError> {
+        let address = address.to_canonical();
+        match self.prefix_len(address).map_err(|source| RouteError::Lookup { address, source })? {
+            None => Err(RouteError::NoRoute(address)),
+            Some(SHORTEST_PREFIX..) => Ok(()),
+            Some(_) if routed.iter().any(|network| network.contains(&address)) => Ok(()),
+            Some(_) => Err(RouteError::DefaultRoute(address)),
+        }
+    }
+
+    /// The prefix length of the route that the kernel would use.
+    fn prefix_len(&self, address: IpAddr) -> io::Result<Option<u8>> {
+        let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        send(&*socket, &request(address), SendFlags::empty())?;
+        // The kernel queues its reply before `send` returns. Only the headers are needed; the rest is discarded.
+        let mut reply = [0; HEADER + RTMSG];
+        let (length, _) = recv(&*socket, &mut reply[..], RecvFlags::DONTWAIT)?;
+        if length < reply.len() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if u16::from_ne_bytes([reply[4], reply[5]]) == libc::RTM_NEWROUTE {
+            let (dst_len, kind) = (reply[HEADER + 1], reply[HEADER + 7]);
+            return Ok([libc::RTN_UNICAST, libc::RTN_LOCAL].contains(&kind).then_some(dst_len));
+        }
+        let code = i32::from_ne_bytes([reply[16], reply[17], reply[18], reply[19]]);
+        let error = io::Error::from_raw_os_error(code.saturating_neg());
+        match Errno::from_io_error(&error) {
+            // No route, and routes of the types unreachable, prohibit and blackhole.
+            Some(Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::ACCESS | Errno::INVAL) => Ok(None),
+            _ => Err(error),
+        }
+    }
+}
+
+/// An `RTM_GETROUTE` message with one attribute, the destination.
+fn request(address: IpAddr) -> Vec<u8> {
+    let (family, octets) = match address {
+        IpAddr::V4(address) => (libc::AF_INET, address.octets().to_vec()),
+        IpAddr::V6(address) => (libc::AF_INET6, address.octets().to_vec()),
+    };
+    let attribute = 4 + octets.len();
+    [
+        &((HEADER + RTMSG + attribute) as u32).to_ne_bytes()[..],
+        &libc::RTM_GETROUTE.to_ne_bytes(),
+        &(libc::NLM_F_REQUEST as u16).to_ne_bytes(),
+        // Sequence number and port.
+        &[0; 8],
+        &[family as u8, octets.len() as u8 * 8, 0, 0, 0, 0, 0, 0],
+        &RTM_F_FIB_MATCH.to_ne_bytes(),
+        &(attribute as u16).to_ne_bytes(),
+        &libc::RTA_DST.to_ne_bytes(),
+        &octets,
+    ]
+    .concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::thread::{UnshareFlags, unshare_unsafe};
+    use std::process::Command;
+
+    #[test]
+    fn routed_networks_are_prefixes_or_addresses() {
+        let parsed = parse_networks("10.0.0.0/24, fd00::1").unwrap();
+        assert_eq!(parsed, ["10.0.0.0/24".parse::<IpNet>().unwrap(), "fd00::1/128".parse().unwrap()]);
+        assert_eq!(parse_networks("").unwrap(), []);
+        assert!(matches!(parse_networks("rack"), Err(RouteError::Setting(_))));
+    }
+
+    #[test]
+    fn the_default_route_is_not_a_route_to_a_node() {
+        let in_new_namespace = || {
+            // SAFETY: only the network namespace is unshared, not the descriptor table.
+            #[allow(unsafe_code)]
+            unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.ok()?;
+            let ip = |words: &str| Some(Command::new("ip").args(words.split(' ')).status().ok()?.success());
+            assert!(ip("link set lo up")?);
+            let unrouted = check("10.9.0.2".parse().unwrap(), &[]);
+            assert!(matches!(unrouted, Err(RouteError::NoRoute(_))), "{unrouted:?}");
+            for words in [
+                "link add a type veth peer name b",
+                "link set a up",
+                "link set b up",
+                "addr add 10.1.0.1/24 dev a",
+                "addr add fd01::1/64 dev a nodad",
+                "route add default via 10.1.0.254",
+                "route add 128.0.0.0/1 dev a",
+                "route add 10.2.0.0/16 via 10.1.0.254",
+                "route add blackhole 10.3.0.0/16",
+                "route add default via fd01::fe",
+                "route add fd02::/64 via fd01::fe",
+            ] {
+                assert!(ip(words)?, "ip {words}");
+            }
+            Routes::open().ok()
+        };
+        let Some(routes) = std::thread::spawn(in_new_namespace).join().unwrap() else {
+            return println!("SKIP the_default_route_is_not_a_route_to_a_node: needs root and ip");
+        };
+        let check =
+            |address: &str, routed| routes.check(address.parse().unwrap(), &parse_networks(routed).unwrap());
+        for address in
+            ["127.0.0.1", "10.1.0.1", "10.1.0.2", "10.2.3.4", "fd01::2", "fd02::2", "::ffff:10.1.0.2"]
+        {
+            check(address, "").unwrap();
+        }
+        for address in ["10.9.0.2", "192.168.0.2", "fd09::2", "::ffff:10.9.0.2"] {
+            let refused = check(address, "10.8.0.0/24").unwrap_err();
+            assert!(matches!(refused, RouteError::DefaultRoute(_)), "{address}: {refused}");
+            // The setting that the remedy names permits the address.
+            let remedy = refused.remedy().unwrap();
+            let routed = parse_networks(remedy.rsplit_once('=').unwrap().1).unwrap();
+            routes.check(address.parse().unwrap(), &routed).unwrap();
+        }
+        assert!(matches!(check("10.3.0.1", "10.0.0.0/8"), Err(RouteError::NoRoute(_))));
+    }
+}
