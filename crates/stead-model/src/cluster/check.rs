@@ -317,9 +317,6 @@ fn networks(networks: &[Network]) -> Result<(), Fault> {
         if TAKEN_LINKS.contains(&name) {
             return fail("name", format!("{name:?} is a name that the kernel uses itself"));
         }
-        if !name.starts_with(|c: char| c.is_ascii_lowercase()) || name.ends_with('-') {
-            return fail("name", format!("{name:?} must begin with a letter and not end with '-'"));
-        }
         if let Some(p) = network.ipv4
             && let Some(why) = unusable(p.into())
         {
@@ -460,7 +457,6 @@ fn names(spec: &ClusterSpec) -> Result<(), Fault> {
     for (i, name) in spec.node_names().iter().enumerate() {
         let reserved = match name.as_str() {
             "localhost" => Some("is every host's own name"),
-            Publish::ANY => Some("stands for all nodes in published ports"),
             // Members of an engine's cluster are shown as "none" where there is none.
             "none" if spec.engine_kind() != Some(EngineKind::None) => {
                 Some("cannot be a member's name: engines say \"none\" where there is none")
@@ -499,7 +495,6 @@ mod tests {
             ("nodes:\n- name: a\n- name: b\n  machine: {cpus: 0}\n".to_owned(), 6, "nodes[1].machine.cpus: 0"),
             ("nodes:\n- name: a\n- name: none\nengine: lxd\n".to_owned(), 5, "nodes[1].name: \"none\""),
             ("nodes:\n- name: localhost\n".to_owned(), 4, "every host's own name"),
-            ("nodes:\n- name: any\n".to_owned(), 4, "stands for all nodes"),
             (node("10.0.1.5"), 9, "is not in 10.0.0.0/24 or fd00::/64"),
             (node("10.0.0.0"), 9, "the network's or the broadcast address"),
             (node("10.0.0.255"), 9, "the network's or the broadcast address"),
@@ -507,7 +502,6 @@ mod tests {
             (node("10.0.0.3"), 11, "is already that of a"),
             ("nodes: 1\nnetworks:\n- {name: lo, ipv4: 10.0.0.0/24}\n".to_owned(), 5, "the kernel uses itself"),
             ("nodes: 1\nnetworks:\n- {name: a, ipv4: 10.0.0.0/24, nat: true, host: 0}\n".to_owned(), 5, "networks[0].host: the first network needs"),
-            ("nodes: 1\nnetworks:\n- {name: 1a, ipv4: 10.0.0.0/24}\n".to_owned(), 5, "begin with a letter"),
             ("nodes: 1\nnetworks:\n- {name: a, ipv4: 127.0.0.0/24}\n".to_owned(), 5, "is loopback"),
             ("nodes: 1\nnetworks:\n- {name: a, ipv4: 224.0.0.0/24}\n".to_owned(), 5, "is multicast"),
             ("nodes: 1\nnetworks:\n- {name: a, ipv4: 10.0.0.0/8}\n- {name: b, ipv4: 10.1.0.0/24}\n".to_owned(), 6, "overlaps with 10.0.0.0/8 of network a"),
