@@ -1,0 +1,140 @@
+//! What earlier releases offered and stored, as recorded in `releases/<commit>/`.
+//!
+//! A list (`<name>.txt`) has one line for each thing that programs may rely on, such as a flag. A fixture (`state/<name>`) is a
+//! document that the release wrote. `releases/README.md` explains how to record a release.
+
+use serde_json::Value;
+use std::{
+    collections::BTreeSet,
+    env, fs,
+    path::{Path, PathBuf},
+};
+use stead_model::format::{self, FormatError, Stored, VERSION_KEY};
+
+/// The top of this checkout.
+pub fn checkout() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+/// The directories of all releases, by commit.
+fn releases() -> Vec<(String, PathBuf)> {
+    let entries = fs::read_dir(checkout().join("releases")).expect("releases/ exists").flatten();
+    let directories = entries.filter(|entry| entry.path().is_dir());
+    directories.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path())).collect()
+}
+
+/// A release that the tests record instead of checking this checkout.
+#[derive(Debug)]
+pub struct Recording {
+    /// The release's source tree, with its binaries in `build/`.
+    pub checkout: PathBuf,
+    directory: PathBuf,
+}
+
+impl Recording {
+    /// The release that `STEAD_RECORD_COMMIT` and `STEAD_RECORD_CHECKOUT` name, if they are set.
+    pub fn requested() -> Option<Self> {
+        let commit = env::var_os("STEAD_RECORD_COMMIT")?;
+        let source =
+            env::var_os("STEAD_RECORD_CHECKOUT").expect("STEAD_RECORD_CHECKOUT names the source tree");
+        Some(Self { checkout: source.into(), directory: checkout().join("releases").join(commit) })
+    }
+
+    /// Writes a file of the release's record.
+    pub fn write(&self, name: &str, content: &str) {
+        let path = self.directory.join(name);
+        fs::create_dir_all(path.parent().expect("a directory")).expect("releases/ is writable");
+        fs::write(path, content).expect("releases/ is writable");
+    }
+}
+
+/// The lines of a list in all releases, each with the commit that has it. Lines in the release's `<list>.replaced` are left out.
+pub fn recorded(list: &str) -> Vec<(String, String)> {
+    let mut all = Vec::new();
+    for (commit, directory) in releases() {
+        let read =
+            |suffix: &str| fs::read_to_string(directory.join(format!("{list}.{suffix}"))).unwrap_or_default();
+        let (lines, replaced) = (read("txt"), read("replaced"));
+        let kept = lines.lines().filter(|line| !replaced.lines().any(|other| other == *line));
+        all.extend(kept.map(|line| (commit.clone(), line.to_owned())));
+    }
+    assert!(!all.is_empty(), "no release has the list {list}");
+    all
+}
+
+/// Asserts that `now` has every line that a release had in this list. While a release is recorded, writes the list instead.
+#[track_caller]
+pub fn assert_only_grows(list: &str, now: &BTreeSet<String>) {
+    if let Some(recording) = Recording::requested() {
+        if !now.is_empty() {
+            recording.write(
+                &format!("{list}.txt"),
+                &now.iter().map(|line| format!("{line}\n")).collect::<String>(),
+            );
+        }
+        return;
+    }
+    let lost = recorded(list).into_iter().filter(|(_, line)| !now.contains(line));
+    let lost: Vec<String> = lost.map(|(commit, line)| format!("{commit}: {line}")).collect();
+    assert!(
+        lost.is_empty(),
+        "released {list} are gone; restore them, as aliases if need be:\n{}",
+        lost.join("\n")
+    );
+}
+
+/// The fixtures whose names start with `prefix`, from all releases, with their paths.
+#[track_caller]
+pub fn fixtures(prefix: &str) -> Vec<(PathBuf, String)> {
+    let files =
+        releases().into_iter().filter_map(|(_, directory)| fs::read_dir(directory.join("state")).ok());
+    let named =
+        files.flatten().flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+    let read = |path: PathBuf| (path.clone(), fs::read_to_string(path).expect("a fixture is text"));
+    let found: Vec<_> = named.map(|entry| read(entry.path())).collect();
+    assert!(!found.is_empty(), "no release has a fixture {prefix}");
+    found
+}
+
+/// Asserts that every fixture with this prefix opens as `T` without losing a value, and that it would be refused if a newer
+/// release had written it.
+#[track_caller]
+pub fn assert_opens<T: Stored>(prefix: &str) {
+    for (path, text) in fixtures(prefix) {
+        let path = path.display();
+        let value: T = format::decode(&text).unwrap_or_else(|e| panic!("{path}: {e}"));
+        let mut original: Value = serde_json::from_str(&text).expect("it was parsed before");
+        T::FORMAT.upgrade(&mut original).expect("it was migrated before");
+        let written = format::encode(&value).expect("it can be written");
+        assert_eq!(first_loss(&original, &written), None, "{path} lost this value");
+        original[VERSION_KEY] = (T::FORMAT.version() + 1).into();
+        let newer = format::decode::<T>(original.to_string());
+        assert!(matches!(newer, Err(FormatError::Newer(_))), "{path} is accepted with a newer version");
+    }
+}
+
+/// The path of the first value in `old` that `new` lacks or has changed. Empty values may be left out.
+fn first_loss(old: &Value, new: &Value) -> Option<String> {
+    let below = |key: &dyn std::fmt::Display, old, new| Some(format!(".{key}{}", first_loss(old, new)?));
+    match old {
+        Value::Object(object) => object.iter().find_map(|(key, old)| below(key, old, &new[key])),
+        Value::Array(array) => array.iter().enumerate().find_map(|(n, old)| below(&n, old, &new[n])),
+        Value::Null => None,
+        Value::Bool(false) if new.is_null() => None,
+        _ => (old != new).then(|| format!(": {old} became {new}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn lost_and_changed_values_are_found() {
+        let old = json!({"a": [{"b": 1}], "c": null, "d": false, "e": []});
+        assert_eq!(first_loss(&old, &json!({"a": [{"b": 1, "new": 2}]})), None);
+        assert_eq!(first_loss(&old, &json!({"a": [{"b": 2}]})).unwrap(), ".a.0.b: 1 became 2");
+        assert_eq!(first_loss(&old, &json!({})).unwrap(), ".a.0.b: 1 became null");
+    }
+}
