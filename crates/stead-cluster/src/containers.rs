@@ -104,8 +104,9 @@ async fn import(agent: &Client, archive: &Path, events: &Events) -> Result<(), C
 /// # Errors
 /// Why not.
 pub fn check_archive(path: &Path) -> io::Result<()> {
-    match fs::File::open(path)?.metadata()?.is_file() {
-        true => Ok(()),
+    // Opening a named pipe would block.
+    match path.metadata()?.is_file() {
+        true => fs::File::open(path).map(drop),
         false => Err(io::Error::other("is not a file")),
     }
 }

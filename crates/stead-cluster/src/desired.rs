@@ -454,10 +454,7 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
         })
         .collect();
     let target = |p: &Publish| {
-        let mut served = nodes
-            .iter()
-            .filter(|n| p.is_any() || n.name == p.node)
-            .map(|n| SocketAddr::new(first_address(n), p.port));
+        let mut served = p.targets(nodes).into_iter().map(|n| SocketAddr::new(first_address(n), p.port));
         let target = served.next()?;
         Some(PublishTarget { publish: p.clone(), target, others: served.collect(), identity: None })
     };

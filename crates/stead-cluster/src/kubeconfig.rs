@@ -162,7 +162,8 @@ pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
     let (own, owner) = match fs::symlink_metadata(&at) {
         Ok(found) if !found.is_file() => return refused("is not a file"),
         Ok(found) => {
-            let text = fs::read_to_string(&at).map_err(ClusterError::file("read", file))?;
+            let text = stead_files::input::read_text(&at, text::MAX_TEXT_BYTES as u64)
+                .map_err(|e| ClusterError::Refused(format!("cannot read {}: {e}", file.display())))?;
             let shown = file.display().to_string();
             let own = text::from_yaml(&shown, &text).map_err(|e| ClusterError::Refused(e.to_string()))?;
             (Some(own), found)

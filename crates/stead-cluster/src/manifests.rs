@@ -3,12 +3,15 @@
 use crate::ClusterError;
 use serde_json::Value;
 use std::{collections::BTreeMap, fs, path::Path};
+use stead_files::input;
 use stead_model::ClusterSpec;
 
 /// Endings of files that a folder is searched for.
 const ENDINGS: [&str; 3] = ["yaml", "yml", "json"];
 /// Limit on all of them together: they travel in the node spec, which has its own limit, and grow there as JSON.
 const MAX_BYTES: usize = 2 << 20;
+/// Limit on nesting. Schemas of custom resources reach about 40 levels.
+const MAX_DEPTH: usize = 128;
 
 /// Reads the manifests of a cluster. Their names keep the order of the cluster file, and that of the names in a folder.
 ///
@@ -37,9 +40,7 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
             if !file.metadata().map_err(|e| refused(e.to_string()))?.is_file() {
                 return Err(refused("is not a file".to_owned()));
             }
-            let text = fs::read_to_string(&file).map_err(|e| refused(e.to_string()))?;
-            check(&text)
-                .map_err(|why| ClusterError::Refused(format!("manifest {}: {why}", file.display())))?;
+            let text = input::read_text(&file, MAX_BYTES as u64).map_err(|e| refused(e.to_string()))?;
             bytes += text.len();
             if bytes > MAX_BYTES {
                 return Err(refused(format!(
@@ -47,6 +48,8 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
                     MAX_BYTES >> 20
                 )));
             }
+            check(&text)
+                .map_err(|why| ClusterError::Refused(format!("manifest {}: {why}", file.display())))?;
             let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
             found.insert(format!("{at:02}-{name}"), text);
         }
@@ -58,7 +61,13 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
 fn check(text: &str) -> Result<(), String> {
     let options = serde_saphyr::options! {
         duplicate_keys: serde_saphyr::options::DuplicateKeyPolicy::LastWins,
-        budget: None,
+        // Counts are bounded by the size of the text. Nesting is not, and would overflow the stack.
+        budget: serde_saphyr::budget! {
+            max_depth: MAX_DEPTH,
+            max_documents: MAX_BYTES,
+            max_events: 2 * MAX_BYTES,
+            max_nodes: MAX_BYTES,
+        },
     };
     let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options)
         .map_err(|e| e.without_snippet().to_string())?;

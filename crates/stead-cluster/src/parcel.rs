@@ -8,6 +8,8 @@
 //! ```
 //! Unpacking it makes a stopped cluster, which `up` starts.
 
+mod scan;
+
 use crate::{ClusterError, Host, Layout, Record, blocking::blocking, files, up::UpRequest};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
 use std::{
@@ -160,6 +162,11 @@ fn scratch(parent: &Path) -> Result<TempDir, ClusterError> {
     made.map_err(ClusterError::file("make a folder in", parent))
 }
 
+/// The path by which a child process opens a file of this process.
+fn descriptor_path(file: &fs::File) -> PathBuf {
+    format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
+}
+
 /// A file that is being written, for its owner only: a cluster's keys are in it.
 enum Part {
     /// It is gone with this process.
@@ -180,7 +187,7 @@ impl Part {
     /// By which another program writes to it.
     fn path(&self) -> PathBuf {
         match self {
-            Self::Nameless(file) => format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into(),
+            Self::Nameless(file) => descriptor_path(file),
             Self::Hidden(file) => file.path().to_owned(),
         }
     }
@@ -208,25 +215,36 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     files::private_dir(&clusters)?;
     let _one_at_a_time = files::wait_lock(&host.own.join("unpack.lock"))?;
     let scratch = scratch(&clusters)?;
+    let invalid =
+        |why: &str| ClusterError::Refused(format!("{} is not a saved cluster: {why}", file.display()));
+    let copy = scan::check(file, scratch.path()).map_err(|e| match e {
+        scan::ScanError::Space(e) => e.into(),
+        scan::ScanError::Io(e) => ClusterError::file("unpack", file)(e),
+        e => invalid(&e.to_string()),
+    })?;
+    let archive = copy.as_ref().map_or_else(|| file.to_owned(), descriptor_path);
     let mut tar = tar("unpack", file)?.args(["--extract", "--preserve-permissions"]);
-    tar = tar.args(["--no-same-owner", "--file"]).arg(file).arg("--directory").arg(scratch.path());
+    tar = tar.args(["--no-same-owner", "--file"]).arg(archive).arg("--directory").arg(scratch.path());
     command("unpack", file, &tar.timeout(PATIENCE))?;
     // tar has given it those of the parcel's own `.`.
     fs::set_permissions(scratch.path(), fs::Permissions::from_mode(0o700))
         .map_err(ClusterError::file("unpack", file))?;
-    let damaged = |why: &str| ClusterError::Damaged { path: file.to_owned(), why: why.to_owned() };
     if let Some(odd) = foreign(scratch.path(), Path::new("")).map_err(ClusterError::file("read", file))? {
-        return Err(damaged(&format!("{} is nothing that `stead save` packs", odd.display())));
+        return Err(invalid(&scan::ScanError::Entry(odd).to_string()));
     }
-    let record: Option<Record> = files::read_json(&scratch.path().join("cluster.json"))?;
-    let mut record = record.ok_or_else(|| damaged("it has no cluster in it"))?;
-    record.spec.check().map_err(|(key, why)| damaged(&format!("{key}: {why}")))?;
+    let record: Option<Record> = match files::read_json(&scratch.path().join("cluster.json")) {
+        // The hint of this error would delete a cluster on this host.
+        Err(ClusterError::Damaged { why, .. }) => return Err(invalid(&format!("cluster.json: {why}"))),
+        record => record?,
+    };
+    let mut record = record.ok_or_else(|| invalid(&scan::ScanError::NoRecord.to_string()))?;
+    record.spec.check().map_err(|(key, why)| invalid(&format!("{key}: {why}")))?;
     let layout = host.layout(&record.spec.name);
     let _lock = layout.take_lock()?;
     if layout.dir().exists() {
         let name = &record.spec.name;
         return Err(ClusterError::Refused(format!(
-            "there is a cluster {name} on this host already: `stead down {name}` deletes it"
+            "cluster {name} already exists on this host: stop it with `stead down {name} --keep-disks`, and use another `--state-dir` for the saved one"
         )));
     }
     take_images(host, &mut record, scratch.path())?;
@@ -277,6 +295,9 @@ fn foreign(top: &Path, folder: &Path) -> io::Result<Option<PathBuf>> {
 /// Moves the images into the host's store. Names that other images have there are replaced by new ones.
 fn take_images(host: &Host, record: &mut Record, parcel: &Path) -> Result<(), ClusterError> {
     let (store, brought) = (host.store()?, Store::open(parcel)?);
+    if let Some((_, newer)) = brought.newer_images()?.pop() {
+        return Err(newer.into());
+    }
     let mut renamed: BTreeMap<ImageName, ImageName> = BTreeMap::new();
     for image in brought.list()? {
         store.take(&brought, &image.digest)?;

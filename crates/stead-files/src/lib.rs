@@ -2,6 +2,8 @@
 //!
 //! Owns atomic writes and the meaning of locks. Does not own the contents or the paths of files.
 
+pub mod input;
+
 use rustix::fs::{FlockOperation, flock, ioctl_ficlone, seek};
 use serde::Serialize;
 use std::{

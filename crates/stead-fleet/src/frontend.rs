@@ -117,15 +117,30 @@ backend members
             port = self.port,
         );
         for (name, address) in &self.members {
-            let _ = writeln!(text, "    server {name} {address}");
+            let _ = writeln!(text, "    server {} {}", word(name, "._-"), word(address, "._-:[]"));
         }
         text
     }
 }
 
+/// One word of a configuration file. Bytes other than letters, digits and `allowed` become `_` and two hex digits.
+fn word(text: &str, allowed: &str) -> String {
+    let byte = |byte: u8| match byte.is_ascii_alphanumeric() || allowed.as_bytes().contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("_{byte:02x}"),
+    };
+    text.bytes().map(byte).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_is_one_word() {
+        assert_eq!(word("a b\n#", "._-"), "a_20b_0a_23");
+        assert_eq!(word("[fd00::1]:8443", "._-:[]"), "[fd00::1]:8443");
+    }
 
     #[test]
     fn both_configurations() {

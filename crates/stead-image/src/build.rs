@@ -82,6 +82,7 @@ pub fn build(
         progress(event);
     };
     let result = steps::run(store, request.refresh, &mut hear, |steps| {
+        steps.warn(&job.warnings);
         let run = Run { store, steps, job: &job };
         match job.recipe.kind {
             RecipeKind::Node => run.node(),

@@ -44,6 +44,17 @@ pub fn sources(recipe: &Recipe, dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(out)
 }
 
+/// A warning for each optional file that is left out because its source is missing.
+pub(crate) fn missing_optional(recipe: &Recipe, dir: &Path) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    for file in &recipe.files {
+        if let (Some(source), None) = (&file.source, source_of(file, dir)?) {
+            warnings.push(format!("{} is left out: its optional source {source} does not exist", file.path));
+        }
+    }
+    Ok(warnings)
+}
+
 fn source_of(file: &File, dir: &Path) -> Result<Option<PathBuf>> {
     let Some(source) = &file.source else { return Ok(None) };
     let path = dir.join(source);

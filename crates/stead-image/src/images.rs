@@ -66,11 +66,14 @@ pub(crate) fn observe(
     key.text(architecture());
     if let Some(recipe) = &source.recipe {
         let path = existing(base_dir, recipe, "images: recipe")?;
-        let mut job = Job::observe(store, &BuildRequest::new(&path, ""))?;
-        if job.recipe.kind != RecipeKind::Container {
+        let request = BuildRequest::new(&path, "");
+        let nested = request.recipe()?;
+        // Checked before its contents are observed: container recipes have no `images`, so recipes cannot form a cycle.
+        if nested.kind != RecipeKind::Container {
             let why = "is not a recipe with \"kind: container\"";
             return Err(ImageError::input(path.display().to_string(), why));
         }
+        let mut job = Job::of(store, &request, nested)?;
         job.plain = true;
         key.text("recipe").text(job.recipe_digest.as_str());
         return Ok(Observed {
@@ -184,6 +187,7 @@ pub(crate) fn make(steps: &Steps<'_>, observed: &[Observed]) -> Result<(Vec<Cont
     for source in observed {
         if let Way::Recipe(job) = &source.way {
             let run = Run { store: steps.store, steps: steps.within(&source.step), job };
+            steps.warn(&job.warnings);
             let (manifest, of_it) = run.container()?;
             images.extend(manifest.container);
             keys.extend(of_it);

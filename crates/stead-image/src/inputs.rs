@@ -62,6 +62,10 @@ impl Inputs {
     /// Digest of a file's contents.
     pub fn file(&mut self, path: &Path) -> Result<Digest> {
         let meta = fs::metadata(path).at("look at", path)?;
+        // A device or a pipe may never end, and cannot be read a second time for the build.
+        if !meta.is_file() {
+            return Err(ImageError::input(path.display().to_string(), "is not a regular file"));
+        }
         self.contents(path, &meta)
     }
 

@@ -34,6 +34,7 @@ mod overlay_programs;
 pub mod plan;
 pub mod programs;
 pub mod registry;
+mod script;
 pub mod secrets;
 pub mod source;
 pub mod space;

@@ -6,7 +6,7 @@ use crate::{
     error::{ImageError, IoContext, Result},
     inputs::Inputs,
     merge::{Merged, Source},
-    overlay_programs, programs, secrets, squashfs,
+    overlay_programs, programs, script, secrets, squashfs,
     store::{Scratch, Store},
     tarball::TarPolicy,
     tools,
@@ -101,6 +101,9 @@ pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Resu
     } else {
         OverlayKind::Directory
     };
+    if kind == OverlayKind::Script {
+        script::check(&script)?;
+    }
     let is_plain = options.environment.is_empty()
         && options.inputs.is_empty()
         && options.search.is_empty()
@@ -141,7 +144,8 @@ pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Resu
     let mut search = Vec::new();
     for folder in &options.search {
         let at = base_dir.join(folder);
-        let folder = fs::canonicalize(&at).at("resolve", &at)?;
+        let folder = fs::canonicalize(&at)
+            .map_err(|e| ImageError::input(format!("search {}", at.display()), e.to_string()))?;
         key.text(&folder.to_string_lossy());
         search.push(folder);
     }
@@ -197,7 +201,7 @@ pub(crate) fn build_layer_unshared(store: &Store, options: &OverlayOptions, base
             artifact: FlatArtifact { digest: parts.artifact.digest, size: parts.artifact.size },
             inputs: observed.inputs.clone(),
         },
-        warnings: parts.warnings,
+        warnings: parts.warnings.into_iter().chain(script::not_executable(&observed)).collect(),
         cached,
     };
     if let Some(parts) = store.cached(&observed.inputs) {
@@ -300,7 +304,8 @@ fn run_script(
         )?;
     }
     command.envs(&options.environment);
-    let mut child = command.stdout(stdout).stderr(Stdio::piped()).spawn().at("start", &script)?;
+    let mut child =
+        command.stdout(stdout).stderr(Stdio::piped()).spawn().map_err(|e| script::start_error(&script, e))?;
     let stderr = tools::drain_lines(child.stderr.take().expect("piped"), |_| ());
     let status = child.wait().at("wait for", &script)?;
     if let Err(e) = tools::check(&program, status, &stderr) {

@@ -18,9 +18,11 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
+use stead_files::input;
 use stead_model::{
     Artifact, Digest, ImageName, Manifest, Recipe,
     recipe::{Base, Kernel, OverlayOptions, RecipeKind},
+    text::{Home, MAX_TEXT_BYTES},
 };
 
 /// What to build, and with what.
@@ -28,6 +30,8 @@ use stead_model::{
 pub struct BuildRequest {
     /// The recipe's file. Paths in it are relative to its folder.
     pub recipe_path: PathBuf,
+    /// The recipe's text, if the caller has read it, as from standard input. The file is not opened then.
+    pub recipe_text: Option<String>,
     /// The static `stead-node` that goes into node images.
     pub stead_node: PathBuf,
     /// Rebuild base and kernel although their inputs are unchanged: the mirror may have newer packages.
@@ -43,11 +47,37 @@ impl BuildRequest {
     pub fn new(recipe_path: impl Into<PathBuf>, stead_node: impl Into<PathBuf>) -> Self {
         Self {
             recipe_path: recipe_path.into(),
+            recipe_text: None,
             stead_node: stead_node.into(),
             refresh: false,
             unified: false,
             kernels: None,
         }
+    }
+
+    /// Reads and checks the recipe, and expands `~` in its paths.
+    pub(crate) fn recipe(&self) -> Result<Recipe> {
+        let path = &self.recipe_path;
+        let read = || {
+            input::read_text(path, MAX_TEXT_BYTES as u64).map_err(|e| match e.kind() {
+                std::io::ErrorKind::NotFound => {
+                    ImageError::input(path.display().to_string(), "no such recipe")
+                }
+                _ => ImageError::input(format!("cannot read recipe {}", path.display()), e.to_string()),
+            })
+        };
+        let (name, text) = match &self.recipe_text {
+            Some(text) => ("-".to_owned(), text.clone()),
+            None => (path.display().to_string(), read()?),
+        };
+        let mut recipe = Recipe::from_yaml(&name, &text).map_err(ImageError::Recipe)?;
+        // A directory that is really named `~` takes precedence.
+        let home =
+            std::env::var_os("HOME").filter(|home| !home.is_empty() && !path.with_file_name("~").exists());
+        if let Some(home) = home {
+            Home(Path::new(&home)).recipe(&mut recipe);
+        }
+        Ok(recipe)
     }
 }
 
@@ -80,6 +110,9 @@ pub struct BuildPlan {
     pub recipe: Digest,
     /// Steps in order. Those before `files` run side by side.
     pub steps: Vec<PlanStep>,
+    /// Keys of the recipe that have no effect, and optional files that are left out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl BuildPlan {
@@ -125,6 +158,8 @@ pub(crate) struct Job {
     pub images: Vec<images::Observed>,
     /// Images that a container image carries.
     pub carried: Carried,
+    /// Keys without effect and files that are left out.
+    pub warnings: Vec<String>,
 }
 
 /// Debian's name of the architecture that images are built for, which is the builder's own.
@@ -139,14 +174,15 @@ pub fn architecture() -> &'static str {
 impl Job {
     /// Reads the recipe and observes everything it names.
     pub fn observe(store: &Store, request: &BuildRequest) -> Result<Self> {
+        Self::of(store, request, request.recipe()?)
+    }
+
+    /// Observes everything that the request's recipe names.
+    pub fn of(store: &Store, request: &BuildRequest, recipe: Recipe) -> Result<Self> {
+        if request.unified && recipe.kind != RecipeKind::Instance {
+            return Err(ImageError::input("--unified", "applies only to recipes with \"kind: instance\""));
+        }
         let path = &request.recipe_path;
-        let text = match fs::read_to_string(path) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                return Err(ImageError::input(path.display().to_string(), "no such recipe"));
-            }
-            other => other.at("read", path)?,
-        };
-        let recipe = Recipe::from_yaml(&path.display().to_string(), &text).map_err(ImageError::Recipe)?;
         let absolute = std::path::absolute(path).at("resolve", path)?;
         let dir = absolute.parent().unwrap_or(Path::new("/")).to_owned();
         let node = recipe.kind == RecipeKind::Node;
@@ -215,7 +251,10 @@ impl Job {
         for digest in carried.digests() {
             recipe_key.text(digest.as_str());
         }
+        let mut warnings: Vec<String> = recipe.unused_keys().iter().map(ToString::to_string).collect();
+        warnings.extend(files::missing_optional(&recipe, &dir)?);
         Ok(Self {
+            warnings,
             recipe,
             dir,
             stead_node: request.stead_node.clone(),
@@ -403,6 +442,7 @@ impl Job {
             kind: self.recipe.kind,
             recipe: self.recipe_digest.clone(),
             steps,
+            warnings: self.warnings.clone(),
         }
     }
 }

@@ -3,6 +3,7 @@
 mod check;
 mod kubernetes;
 pub mod lab;
+mod limits;
 mod resolve;
 
 pub use kubernetes::{Cni, CniManifests, IpFamily, Kubernetes, NodeOptions};
@@ -21,7 +22,7 @@ use ipnet::{Ipv4Net, Ipv6Net};
 use schemars::JsonSchema;
 use serde::{
     Deserialize, Deserializer, Serialize,
-    de::{IntoDeserializer as _, MapAccess as _},
+    de::{Error, MapAccess as _, Unexpected},
 };
 use serde_untagged::UntaggedEnumVisitor;
 use std::{
@@ -134,11 +135,11 @@ impl fmt::Display for BackendChoice {
 impl<'de> Deserialize<'de> for BackendChoice {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let word = String::deserialize(d)?;
-        if word == "auto" {
+        if word.eq_ignore_ascii_case("auto") {
             return Ok(Self::Auto);
         }
-        let named: Result<_, serde::de::value::Error> = Backend::deserialize(word.into_deserializer());
-        named.map(Self::Fixed).map_err(|e| serde::de::Error::custom(format_args!("{e}, or `auto`")))
+        let named: Result<_, serde::de::value::Error> = text::variant(&word);
+        named.map(Self::Fixed).map_err(|e| Error::custom(format_args!("{e}, or `auto`")))
     }
 }
 
@@ -206,11 +207,17 @@ pub enum Nodes {
     List(Vec<NodeEntry>),
 }
 
+/// The forms of [`Nodes`], for errors.
+const NODES: &str = "a number of nodes, numbers by role, or a list of them";
+
 impl<'de> Deserialize<'de> for Nodes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         UntaggedEnumVisitor::new()
-            .expecting("a number of nodes, numbers by role, or a list of them")
+            .expecting(NODES)
             .u32(|n| Ok(Self::Count(n)))
+            .string(|text| {
+                text.parse().map(Self::Count).map_err(|_| Error::invalid_type(Unexpected::Str(text), &NODES))
+            })
             .seq(|list| list.deserialize().map(Self::List))
             .map(|mut roles| {
                 let mut counts = Vec::new();
@@ -385,7 +392,7 @@ impl<'de> Deserialize<'de> for Engine {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         UntaggedEnumVisitor::new()
             .expecting("an engine's kind, or its kind with options")
-            .string(|kind| EngineKind::deserialize(kind.into_deserializer()).map(Self::Kind))
+            .string(|kind| text::variant(kind).map(Self::Kind))
             .map(|options| options.deserialize().map(Self::Full))
             .deserialize(deserializer)
     }
@@ -428,12 +435,21 @@ pub struct Publish {
 }
 
 impl Publish {
-    /// In place of a node's name: whichever node answers. No node can have this name.
+    /// In place of a node's name: whichever node answers. If a node has this name, it means that node.
     pub const ANY: &str = "any";
 
-    /// Whether the port leads to whichever node answers.
+    /// Whether the node is written as [`Publish::ANY`].
     pub fn is_any(&self) -> bool {
         self.node.as_str() == Self::ANY
+    }
+
+    /// The nodes of a cluster that the port leads to.
+    pub fn targets<'a>(&self, nodes: &'a [ResolvedNode]) -> Vec<&'a ResolvedNode> {
+        match nodes.iter().find(|node| node.name == self.node) {
+            Some(named) => vec![named],
+            None if self.is_any() => nodes.iter().collect(),
+            None => Vec::new(),
+        }
     }
 }
 
@@ -470,7 +486,7 @@ impl Serialize for Publish {
 }
 impl<'de> Deserialize<'de> for Publish {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        String::deserialize(d)?.parse().map_err(serde::de::Error::custom)
+        String::deserialize(d)?.parse().map_err(Error::custom)
     }
 }
 impl JsonSchema for Publish {
@@ -495,6 +511,7 @@ impl ClusterSpec {
         {
             options.preseed = preseed::as_written(file, yaml)?;
         }
+        limits::lists(&spec).map_err(|(key, why)| SpecError::about(file, yaml, &key, why))?;
         let links = spec.links.len();
         lab::settle(&mut spec).and_then(|()| spec.check()).map_err(|(key, why)| {
             // Links have become the last networks.
@@ -525,7 +542,11 @@ impl ClusterSpec {
             }
             _ => {}
         }
+        limits::lists(self)?;
+        limits::totals(self)?;
         let names = self.node_names();
+        let known: BTreeSet<NodeName> =
+            self.names_and_roles().into_iter().flat_map(|(name, role)| [name, role]).collect();
         let mut seen = BTreeSet::new();
         if let Some(twice) = names.iter().find(|n| !seen.insert(*n)) {
             return fail("nodes", format!("{twice} is listed twice"));
@@ -558,7 +579,7 @@ impl ClusterSpec {
             if n.mtu.is_some_and(|m| m < 1280) {
                 return fail(&of("mtu"), format!("{}: must be at least 1280", n.name));
             }
-            let is_known = |x: &NodeName| names.contains(x) || self.has_role(x);
+            let is_known = |x: &NodeName| known.contains(x) || self.has_role(x);
             if let Some(unknown) = n.nodes.iter().flatten().find(|x| !is_known(x)) {
                 return fail(
                     &of("nodes"),

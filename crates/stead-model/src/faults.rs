@@ -184,7 +184,8 @@ impl fmt::Display for Faults {
 /// # Errors
 /// [`FaultError::NoTime`].
 pub fn parse_time(text: &str) -> Result<u64, FaultError> {
-    number(text, &[("us", 1.0), ("ms", 1e3), ("s", 1e6)]).ok_or(FaultError::NoTime).map(|us| us as u64)
+    let units = [("us", 1.0), ("µs", 1.0), ("ms", 1e3), ("s", 1e6), ("min", 6e7), ("h", 3.6e9)];
+    number(&text.to_lowercase(), &units).ok_or(FaultError::NoTime).map(|us| us as u64)
 }
 
 /// Parses a percentage, with or without `%`.
@@ -211,6 +212,7 @@ fn number(text: &str, units: &[(&str, f64)]) -> Option<f64> {
         return Some(0.0);
     }
     let (digits, unit) = units.iter().find_map(|(name, unit)| Some((text.strip_suffix(name)?, unit)))?;
+    let digits = digits.trim_end();
     let is_plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     digits.parse::<f64>().ok().filter(|_| is_plain).map(|n| n * unit)
 }

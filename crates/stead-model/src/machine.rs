@@ -6,7 +6,7 @@ use crate::{
     rates::{Counted, Limits, Rate},
     recipe::OciBase,
     sizes::{Bytes, Memory},
-    text::{self, SpecError},
+    text::{self, MAX_ENTRIES, SpecError},
 };
 use ipnet::Ipv4Net;
 use schemars::JsonSchema;
@@ -136,6 +136,12 @@ impl MachineFile {
     /// # Errors
     /// What no machine can be.
     pub fn check(&self) -> Result<(), (&'static str, String)> {
+        let nics = self.nics.as_ref().map_or(0, Vec::len);
+        for (key, count) in [("disks", self.disks.len()), ("nics", nics), ("publish", self.publish.len())] {
+            if count > MAX_ENTRIES {
+                return Err((key, format!("has {count} entries, which exceed the limit of {MAX_ENTRIES}")));
+            }
+        }
         let given = [self.image.is_some(), self.container.is_some(), self.kernel.is_some()];
         match given.into_iter().filter(|given| *given).count() {
             1 => {}
@@ -280,7 +286,7 @@ impl FromStr for Cpus {
     fn from_str(s: &str) -> Result<Self, WordError> {
         let bad = || WordError(format!("{:?} is neither a number of CPUs from 1 on nor 1% to 100%", cut(s)));
         match s.strip_suffix('%') {
-            Some(percent) => match percent.parse() {
+            Some(percent) => match percent.trim_end().parse() {
                 Ok(p @ 1..=100) => Ok(Self::Percent(p)),
                 _ => Err(bad()),
             },
@@ -494,7 +500,10 @@ pub enum MachineType {
 impl FromStr for MachineType {
     type Err = &'static str;
     fn from_str(s: &str) -> Result<Self, Self::Err> {
-        [Self::Pc, Self::Q35].into_iter().find(|kind| kind.to_string() == s).ok_or("expected pc or q35")
+        [Self::Pc, Self::Q35]
+            .into_iter()
+            .find(|kind| kind.to_string().eq_ignore_ascii_case(s))
+            .ok_or("expected pc or q35")
     }
 }
 impl fmt::Display for MachineType {
@@ -517,7 +526,11 @@ pub enum RngWord {
 impl FromStr for RngWord {
     type Err = WordError;
     fn from_str(s: &str) -> Result<Self, WordError> {
-        if s == "none" { Ok(Self::None) } else { Rate::parse(s, Counted::Bytes).map(Self::Limited) }
+        if s.eq_ignore_ascii_case("none") {
+            Ok(Self::None)
+        } else {
+            Rate::parse(s, Counted::Bytes).map(Self::Limited)
+        }
     }
 }
 impl fmt::Display for RngWord {
@@ -576,7 +589,7 @@ impl JailWord {
 impl FromStr for JailWord {
     type Err = WordError;
     fn from_str(s: &str) -> Result<Self, WordError> {
-        if s == "auto" {
+        if s.eq_ignore_ascii_case("auto") {
             return Ok(Self::Auto);
         }
         // Root would need no jail to be anywhere, and the highest number means no change.
@@ -616,9 +629,10 @@ impl FromStr for PublishWord {
                 cut(s)
             ))
         };
-        let (ports, udp) = match s.strip_suffix("/udp") {
+        let text = s.to_ascii_lowercase();
+        let (ports, udp) = match text.strip_suffix("/udp") {
             Some(ports) => (ports, true),
-            None => (s.strip_suffix("/tcp").unwrap_or(s), false),
+            None => (text.strip_suffix("/tcp").unwrap_or(&text), false),
         };
         let port = |text: &str| text.parse().ok().filter(|port: &u16| *port != 0).ok_or_else(bad);
         let (host, inside) = ports.rsplit_once(':').ok_or_else(bad)?;

@@ -115,7 +115,7 @@ name!(
     RemoteName, "remote name", 63
 );
 
-/// A hardware (Ethernet) address, written `02:00:00:00:00:01`.
+/// A hardware (Ethernet) address, written `02:00:00:00:00:01` or, as on Windows, with hyphens.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MacAddress(pub [u8; 6]);
 
@@ -139,7 +139,7 @@ impl FromStr for MacAddress {
             why: "is not six hexadecimal bytes separated by colons".into(),
         };
         let mut out = [0u8; 6];
-        let mut parts = s.split(':');
+        let mut parts = s.split(if s.contains(':') { ':' } else { '-' });
         for byte in &mut out {
             let part = parts.next().filter(|p| p.len() == 2).ok_or_else(bad)?;
             *byte = u8::from_str_radix(part, 16).map_err(|_| bad())?;
@@ -183,6 +183,12 @@ mod tests {
             NodeName::new("a/b").unwrap_err().to_string(),
             "node name \"a/b\" may hold only a-z, 0-9 and '-'"
         );
+    }
+
+    #[test]
+    fn a_mac_address_may_have_hyphens() {
+        assert_eq!("52-54-00-AB-00-01".parse(), Ok(MacAddress([0x52, 0x54, 0, 0xab, 0, 1])));
+        assert!("52-54:00-AB-00-01".parse::<MacAddress>().is_err());
     }
 
     proptest! {

@@ -35,6 +35,8 @@ pub enum Counted {
 impl Counted {
     fn read(self, text: &str) -> Option<u64> {
         match self {
+            // `10Mb/s` may mean bits.
+            Self::Bytes if text.trim_end().ends_with('b') && !text.trim_end().ends_with("ib") => None,
             Self::Bytes => text.parse::<Bytes>().ok().map(|bytes| bytes.0),
             Self::Operations => text.parse().ok(),
         }

@@ -6,7 +6,7 @@ use crate::{
     names::ImageName,
     programs::{self, Programs},
     text,
-    text::SpecError,
+    text::{MAX_ENTRIES, SpecError, check_count},
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -28,6 +28,7 @@ pub enum RecipeKind {
 
 /// What an image contains. Paths in it are relative to the recipe's own folder.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
 pub struct Recipe {
     /// Name of the image.
     pub name: ImageName,
@@ -62,6 +63,7 @@ pub struct Recipe {
     pub container: Option<ContainerConfig>,
     /// What the node does with it; a recipe writes these keys at its top level.
     #[serde(flatten, skip_deserializing)]
+    #[schemars(!skip_deserializing)]
     pub system: SystemSpec,
 }
 
@@ -253,7 +255,9 @@ impl Debian {
         if !is_debian_word(suite) {
             return Err(format!("{suite:?} is not a suite's name"));
         }
-        if let Some(bad) = mirror.filter(|m| !m.contains("://") || m.contains(char::is_whitespace)) {
+        if let Some(bad) =
+            mirror.filter(|m| !m.contains("://") || m.starts_with('-') || m.contains(char::is_whitespace))
+        {
             return Err(format!("{bad:?} is not an address"));
         }
         Ok(Self {
@@ -560,6 +564,10 @@ impl Recipe {
         let mut recipe: Self = text::from_yaml(file, yaml)?;
         // Read by itself: a flattened part would be read into numbers first, and lose how they are written.
         recipe.system = text::from_yaml(file, yaml)?;
+        for mode in recipe.files.iter_mut().filter_map(|file| file.mode.as_mut()) {
+            // YAML 1.2 writes octal numbers so.
+            *mode = mode.strip_prefix("0o").unwrap_or(mode).to_owned();
+        }
         recipe.check().map_err(|(key, why)| SpecError::about(file, yaml, &key, why))?;
         recipe.check_programs().map_err(|(n, key, why)| about_programs(file, yaml, n, &key, why))?;
         Ok(recipe)
@@ -568,6 +576,14 @@ impl Recipe {
     /// The rules between keys; the error is (key, why).
     fn check(&self) -> Result<(), (String, String)> {
         let err = |key: String, why: &str| Err((key, why.to_owned()));
+        for (key, count) in [
+            ("programs", self.programs.len()),
+            ("overlays", self.overlays.len()),
+            ("images", self.images.len()),
+            ("carries", self.carries.len()),
+        ] {
+            check_count(key, "entries", count, MAX_ENTRIES)?;
+        }
         if let Some(k) = &self.kernel {
             let given = [k.package.is_some(), k.path.is_some(), k.image.is_some(), k.build.is_some()];
             if given.into_iter().filter(|given| *given).count() != 1 {
@@ -602,6 +618,23 @@ impl Recipe {
                 if let Some(bad) = values.iter().find(|v| !word(v)) {
                     return Err((format!("base.debian.{key}"), format!("{bad:?} is not a Debian name")));
                 }
+            }
+            // mmdebstrap also takes the path of a sources.list, or its lines.
+            let is_lines = |mirror: &str| mirror.starts_with("deb ");
+            if let Some(bad) = d
+                .mirror
+                .as_ref()
+                .filter(|m| m.starts_with('-') || !is_lines(m) && m.trim_end().contains(char::is_control))
+            {
+                return Err(("base.debian.mirror".into(), format!("{bad:?} is not the URL of a mirror")));
+            }
+            if let Some(bad) =
+                d.snapshot.as_ref().filter(|s| s.contains(|c: char| c.is_whitespace() || c.is_control()))
+            {
+                return Err((
+                    "base.debian.snapshot".into(),
+                    format!("{bad:?} is not a timestamp such as 20261101T000000Z"),
+                ));
             }
             if !d.essential && self.kind != RecipeKind::Container {
                 let why = "only a container image can do without Debian's essential packages";
@@ -690,6 +723,11 @@ impl SystemSpec {
 
     /// The rules that hold for a part too, whose services may wait for those of the image; the error is (key, why).
     pub fn check_part(&self) -> Result<(), (String, String)> {
+        // It is written into /etc/hostname and /etc/hosts.
+        let is_separator = |c: char| c.is_whitespace() || c.is_control();
+        if let Some(bad) = self.hostname.as_ref().filter(|name| name.trim_end().contains(is_separator)) {
+            return Err(("hostname".into(), format!("{bad:?} contains white space or control characters")));
+        }
         for (key, value) in &self.sysctl {
             let at = || format!("sysctl.{key}");
             if !is_sysctl(key) {
@@ -793,9 +831,14 @@ pub fn is_sysctl(name: &str) -> bool {
 }
 
 fn merge_by<T: Clone>(into: &mut Vec<T>, over: &[T], name: fn(&T) -> &String) {
+    let mut places: BTreeMap<String, usize> = BTreeMap::new();
+    for (at, item) in into.iter().enumerate() {
+        places.entry(name(item).clone()).or_insert(at);
+    }
     for item in over {
-        match into.iter_mut().find(|i| name(i) == name(item)) {
-            Some(i) => *i = item.clone(),
+        let at = *places.entry(name(item).clone()).or_insert(into.len());
+        match into.get_mut(at) {
+            Some(old) => *old = item.clone(),
             None => into.push(item.clone()),
         }
     }
@@ -806,28 +849,36 @@ fn merge_by<T: Clone>(into: &mut Vec<T>, over: &[T], name: fn(&T) -> &String) {
 /// # Errors
 /// The names of a cycle.
 pub fn start_order(services: &[Service]) -> Result<Vec<usize>, Vec<String>> {
-    let mut done = BTreeSet::new();
+    // Kahn's algorithm. A dependency on a name that is not in the list is ignored.
+    let places: BTreeMap<&str, usize> = services.iter().map(|s| s.name.as_str()).zip(0..).collect();
+    let mut dependents = vec![Vec::new(); services.len()];
+    let mut pending = vec![0_usize; services.len()];
+    for (at, service) in services.iter().enumerate() {
+        for dependency in service.after.iter().filter_map(|name| places.get(name.as_str())) {
+            dependents[*dependency].push(at);
+            pending[at] += 1;
+        }
+    }
+    let mut ready: BTreeSet<usize> = (0..services.len()).filter(|at| pending[*at] == 0).collect();
     let mut order = Vec::with_capacity(services.len());
-    while order.len() < services.len() {
-        let next = services.iter().enumerate().find(|(_, s)| {
-            !done.contains(s.name.as_str())
-                && s.after.iter().all(|a| done.contains(a.as_str()) || !services.iter().any(|o| &o.name == a))
-        });
-        match next {
-            Some((i, s)) => {
-                done.insert(s.name.as_str());
-                order.push(i);
-            }
-            None => {
-                return Err(services
-                    .iter()
-                    .filter(|s| !done.contains(s.name.as_str()))
-                    .map(|s| s.name.clone())
-                    .collect());
+    while let Some(next) = ready.pop_first() {
+        order.push(next);
+        for &dependent in &dependents[next] {
+            pending[dependent] -= 1;
+            if pending[dependent] == 0 {
+                ready.insert(dependent);
             }
         }
     }
-    Ok(order)
+    if order.len() == services.len() {
+        return Ok(order);
+    }
+    Err(services
+        .iter()
+        .zip(pending)
+        .filter(|(_, pending)| *pending > 0)
+        .map(|(s, _)| s.name.clone())
+        .collect())
 }
 
 /// `flatten` and `deny_unknown_fields` do not go together in serde, so the top level is checked first.

@@ -25,10 +25,12 @@ impl Failure for SizeError {
 }
 
 /// A number of bytes, written `512MiB`, `4GiB`, `10GB`, or as a bare number.
+///
+/// Units may be in any case. `2G` and `2Gi` are binary, as in Docker and Kubernetes; `2GB` is decimal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Bytes(pub u64);
 
-const UNITS: [(&str, u64); 13] = [
+const UNITS: [(&str, u64); 17] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
@@ -37,6 +39,10 @@ const UNITS: [(&str, u64); 13] = [
     ("GB", 1_000_000_000),
     ("MB", 1_000_000),
     ("kB", 1_000),
+    ("Ti", 1 << 40),
+    ("Gi", 1 << 30),
+    ("Mi", 1 << 20),
+    ("Ki", 1 << 10),
     ("T", 1 << 40),
     ("G", 1 << 30),
     ("M", 1 << 20),
@@ -60,8 +66,11 @@ impl FromStr for Bytes {
     fn from_str(s: &str) -> Result<Self, SizeError> {
         let bad = || SizeError::NotASize(s.chars().take(40).collect());
         let text = s.trim();
-        let (number, unit) =
-            UNITS.iter().find_map(|(u, n)| text.strip_suffix(u).map(|t| (t, *n))).unwrap_or((text, 1));
+        let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+        let unit = match &text[number.len()..] {
+            "" => 1,
+            name => UNITS.iter().find(|(unit, _)| unit.eq_ignore_ascii_case(name)).ok_or_else(bad)?.1,
+        };
         let number = number.trim_end();
         if let Ok(whole) = number.parse::<u64>() {
             return whole.checked_mul(unit).map(Self).ok_or_else(bad);
@@ -176,7 +185,7 @@ impl schemars::JsonSchema for Memory {
     }
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
         schemars::json_schema!({
-            "type": "string", "description": "bytes with a unit such as 2GiB, or a share of the host such as 25%"
+            "type": ["string", "integer"], "description": "bytes with a unit such as 2GiB, or a share of the host such as 25%"
         })
     }
 }
@@ -223,7 +232,11 @@ mod tests {
         {
             assert_eq!(text.parse::<Bytes>().unwrap().0, bytes, "{text}");
         }
-        for bad in ["", "x", "-1", "1e9GiB", "99999999TiB", "NaN", "inf"] {
+        for text in ["2Gi", "2g", "2G", "2gib", "2 GIB", "2048Mi", "2048m"] {
+            assert_eq!(text.parse(), Ok(Bytes::gib(2)), "{text}");
+        }
+        assert_eq!("2gb".parse(), Ok(Bytes(2_000_000_000)));
+        for bad in ["2Gx", "2,5G", "Gi", "", "x", "-1", "1e9GiB", "99999999TiB", "NaN", "inf"] {
             assert!(bad.parse::<Bytes>().is_err(), "{bad:?} was accepted");
         }
         assert_eq!("25%".parse::<Memory>().unwrap().of(Bytes::gib(8)), Bytes::gib(2));

@@ -1,19 +1,43 @@
 //! Parses YAML or JSON text into a typed value, with errors that name file, line, key and the likely correction.
 
+mod any_case;
+mod display;
+mod paths;
+mod unused;
 mod words;
 
-use crate::{Failure, FailureKind};
+pub(crate) use any_case::variant;
+pub use display::{excerpt, one_line, printable};
+pub use paths::Home;
+pub use unused::UnusedKey;
+
+use crate::{Failure, FailureKind, format::Format};
+use any_case::AnyCase;
 use serde::{
     Deserialize, Deserializer,
-    de::{DeserializeOwned, MapAccess as _},
+    de::{DeserializeOwned, IgnoredAny, MapAccess, SeqAccess, Visitor},
 };
 use serde_saphyr::Spanned;
-use serde_untagged::UntaggedEnumVisitor;
 use std::fmt;
 
 /// Limit on the length of a recipe, cluster file or node spec, in bytes. Generous: the largest real one is 20 KiB, but a
 /// node spec may carry a user's preseed.
 pub const MAX_TEXT_BYTES: usize = 4 << 20;
+/// Limit on lists whose entries are compared with each other, such as networks or published ports.
+pub const MAX_ENTRIES: usize = 1024;
+/// Limit on the message of a [`SpecError`] when it is displayed, in bytes. The longest list of valid keys has 400.
+const MAX_MESSAGE_BYTES: usize = 1000;
+
+/// Longest word for which a correction is searched, in bytes: the search is quadratic.
+const MAX_SUGGESTION_BYTES: usize = 64;
+
+/// Checks a number of things against its limit; the error is (key, message).
+pub(crate) fn check_count(key: &str, what: &str, count: usize, limit: usize) -> Result<(), (String, String)> {
+    match count > limit {
+        true => Err((key.to_owned(), format!("{count} {what} exceed the limit of {limit}"))),
+        false => Ok(()),
+    }
+}
 
 /// A file is malformed or invalid. Displayed as `FILE:LINE:COLUMN: key: message; did you mean "…"?`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,33 +119,56 @@ struct Entry {
 
 impl<'de> Deserialize<'de> for Tree {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        UntaggedEnumVisitor::new()
-            .expecting("any value")
-            .unit(|| Ok(Self(vec![])))
-            .bool(|_| Ok(Self(vec![])))
-            .i64(|_| Ok(Self(vec![])))
-            .i128(|_| Ok(Self(vec![])))
-            .u64(|_| Ok(Self(vec![])))
-            .u128(|_| Ok(Self(vec![])))
-            .f64(|_| Ok(Self(vec![])))
-            .string(|_| Ok(Self(vec![])))
-            .seq(|items| {
-                let items: Vec<Spanned<Self>> = items.deserialize()?;
-                let entry = |(i, value): (usize, Spanned<Self>)| Entry {
-                    name: i.to_string(),
-                    line: value.referenced.line(),
-                    value,
-                };
-                Ok(Self(items.into_iter().enumerate().map(entry).collect()))
-            })
-            .map(|mut keys| {
-                let mut entries = Vec::new();
-                while let Some((key, value)) = keys.next_entry::<Spanned<String>, Spanned<Self>>()? {
-                    entries.push(Entry { name: key.value, line: key.referenced.line(), value });
-                }
-                Ok(Self(entries))
-            })
-            .deserialize(d)
+        d.deserialize_any(TreeVisitor)
+    }
+}
+
+/// How many items of a list have their place recorded. Places are slow to read; later items get the line of the list.
+const MAX_PLACED_ITEMS: usize = 2 * MAX_ENTRIES;
+
+struct TreeVisitor;
+
+macro_rules! visit_scalars {
+    ($($method:ident($ty:ty))+) => {$(
+        fn $method<E: serde::de::Error>(self, _: $ty) -> Result<Tree, E> {
+            self.visit_unit()
+        }
+    )+};
+}
+
+impl<'de> Visitor<'de> for TreeVisitor {
+    type Value = Tree;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("any value")
+    }
+
+    visit_scalars! {
+        visit_bool(bool) visit_i64(i64) visit_i128(i128) visit_u64(u64) visit_u128(u128) visit_f64(f64) visit_str(&str)
+    }
+
+    fn visit_unit<E: serde::de::Error>(self) -> Result<Tree, E> {
+        Ok(Tree(Vec::new()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Tree, A::Error> {
+        let mut entries = Vec::new();
+        while let Some(value) = items.next_element::<Spanned<Tree>>()? {
+            entries.push(Entry { name: entries.len().to_string(), line: value.referenced.line(), value });
+            if entries.len() == MAX_PLACED_ITEMS {
+                IgnoredAny.visit_seq(items)?;
+                break;
+            }
+        }
+        Ok(Tree(entries))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut keys: A) -> Result<Tree, A::Error> {
+        let mut entries = Vec::new();
+        while let Some((key, value)) = keys.next_entry::<Spanned<String>, Spanned<Tree>>()? {
+            entries.push(Entry { name: key.value, line: key.referenced.line(), value });
+        }
+        Ok(Tree(entries))
     }
 }
 
@@ -138,7 +185,7 @@ impl Tree {
 /// The line of what stands at a path such as `nodes[1].machine.cpus`, or of the nearest key above it; also where several
 /// values share a line or keys have dots. `None` if several keys could be meant.
 fn place_of(text: &str, path: &str) -> Option<u64> {
-    let tree: Tree = serde_saphyr::from_str(text).ok()?;
+    let tree: Tree = serde_saphyr::from_str(without_empty_documents(text)).ok()?;
     let (mut within, mut rest, mut place) = (&tree, path, None);
     while !rest.is_empty() {
         // Keys may have dots in them: the longest that fits.
@@ -162,7 +209,7 @@ fn place_of(text: &str, path: &str) -> Option<u64> {
 
 impl fmt::Display for SpecError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.file)?;
+        f.write_str(&one_line(&self.file))?;
         if let Some(line) = self.line {
             write!(f, ":{line}")?;
             if let Some(column) = self.column {
@@ -171,9 +218,9 @@ impl fmt::Display for SpecError {
         }
         write!(f, ": ")?;
         if let Some(key) = self.key.as_deref().filter(|k| !self.message.contains(*k)) {
-            write!(f, "{key}: ")?;
+            write!(f, "{}: ", excerpt(&one_line(key), MAX_MESSAGE_BYTES / 4))?;
         }
-        f.write_str(&self.message)?;
+        f.write_str(&excerpt(&one_line(&self.message), MAX_MESSAGE_BYTES))?;
         if let Some(s) = &self.suggestion {
             write!(f, "; did you mean {s:?}?")?;
         }
@@ -187,7 +234,7 @@ impl Failure for SpecError {
     }
 }
 
-/// Parses a YAML document (JSON is YAML) as `T`.
+/// Parses a YAML document (JSON is YAML) as `T`. Enum values may be in any case, and empty documents may follow.
 ///
 /// # Errors
 /// Malformed text, unknown or repeated keys, wrong types, or more than [`MAX_TEXT_BYTES`].
@@ -197,13 +244,39 @@ pub fn from_yaml<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, SpecE
     let options = serde_saphyr::options! {
         non_finite_float_policy: serde_saphyr::options::NonFiniteFloatPolicy::PassThrough,
     };
-    serde_saphyr::from_str_with_options(text, options).map_err(|e| {
+    let parsed = serde_saphyr::from_str_with_options(without_empty_documents(text), options);
+    parsed.map(|AnyCase(value)| value).map_err(|e| {
+        if text.contains("schema")
+            && let Ok(Version { schema }) = serde_saphyr::from_str(text)
+            && let Err(newer) = check_version(file, schema)
+        {
+            return newer;
+        }
         let outer = e.location().map(|l| (l.line(), l.column()));
         let full = e.without_snippet().to_string();
         let (message, place) = placed(&full);
         let (line, column) = place.or(outer).unzip();
         build(file, text, line, column, message)
     })
+}
+
+/// Cuts off trailing `---` lines that only comments follow.
+fn without_empty_documents(text: &str) -> &str {
+    let is_blank = |line: &str| line.trim().is_empty() || line.trim_start().starts_with('#');
+    let is_marker = |line: &str, marker: &str| {
+        let is_end = |rest: &str| rest.is_empty() || rest.starts_with(char::is_whitespace) && is_blank(rest);
+        line.strip_prefix(marker).is_some_and(is_end)
+    };
+    let (mut start, mut end) = (text.len(), text.len());
+    for line in text.split_inclusive('\n').rev() {
+        start -= line.len();
+        if is_marker(line, "---") {
+            end = start;
+        } else if !is_blank(line) && !is_marker(line, "...") {
+            return &text[..end];
+        }
+    }
+    text
 }
 
 /// Splits a message from its line and column. Below a key with two forms, each level of nesting adds a place; the first
@@ -216,16 +289,44 @@ fn placed(full: &str) -> (&str, Option<(u64, u64)>) {
 
 /// Parses a JSON document as `T`. Errors as [`from_yaml`].
 pub fn from_json<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, SpecError> {
-    from_json_within(file, text, MAX_TEXT_BYTES)
+    parse_json(file, text, MAX_TEXT_BYTES)
 }
 
-/// Parses a JSON document of at most so many bytes as `T`. Errors as [`from_yaml`].
+/// Parses a JSON document of at most so many bytes as `T`, with enum values in any case. Errors as [`from_yaml`].
+///
+/// For documents that Stead prints and reads back: `"schema": 1` is allowed, and a higher version is reported as such.
 pub fn from_json_within<T: DeserializeOwned>(
     file: &str,
     text: &str,
     most_bytes: usize,
 ) -> Result<T, SpecError> {
     too_large(file, text, most_bytes)?;
+    let parsed = parse_json(file, text, most_bytes).or_else(|error| {
+        let Ok(Version { schema }) = serde_json::from_str(text) else { return Err(error) };
+        check_version(file, schema)?;
+        let Ok(serde_json::Value::Object(mut document)) = serde_json::from_str(text) else {
+            return Err(error);
+        };
+        document.shift_remove("schema");
+        serde_json::from_value(document.into()).map_err(|e| build(file, text, None, None, &e.to_string()))
+    });
+    parsed.map(|AnyCase(value)| value)
+}
+
+/// The version that a document states. Its other keys are skipped.
+#[derive(Deserialize)]
+struct Version {
+    schema: u64,
+}
+
+fn check_version(file: &str, version: u64) -> Result<(), SpecError> {
+    let checked = Format::implicit("file").check(version);
+    checked.map_err(|newer| SpecError::at(file, None, "schema", newer.to_string()))
+}
+
+fn parse_json<T: DeserializeOwned>(file: &str, text: &str, most_bytes: usize) -> Result<T, SpecError> {
+    too_large(file, text, most_bytes)?;
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     serde_json::from_str(text).map_err(|e| {
         let full = e.to_string();
         let (message, place) = placed(&full);
@@ -263,7 +364,8 @@ fn build(file: &str, text: &str, line: Option<u64>, column: Option<u64>, message
             .split(',')
             .flat_map(|w| w.trim().trim_start_matches("or ").split(" or "))
             .map(|w| w.trim().trim_matches('`'))
-            .map(|w| (strsim::damerau_levenshtein(w, &unknown), w))
+            .filter(|w| w.len().max(unknown.len()) <= MAX_SUGGESTION_BYTES)
+            .map(|w| (strsim::damerau_levenshtein(w, &unknown.to_lowercase()), w))
             .filter(|(d, w)| *d <= 1 + w.len().min(unknown.len()) / 3)
             .min()
             .map(|(_, w)| w.to_owned());
@@ -272,7 +374,25 @@ fn build(file: &str, text: &str, line: Option<u64>, column: Option<u64>, message
     } else if let (Some(line), Some(column)) = (line, column) {
         key = key_before(text, line, column);
     }
+    if let Some(cause) = likely_cause(text, line) {
+        message = format!("{message} ({cause})");
+    }
     SpecError { file: file.to_owned(), line, column, key, message, suggestion }
+}
+
+/// Names what copying from a web page or a word processor has put into the line of an error. It is hard to see there.
+fn likely_cause(text: &str, line: Option<u64>) -> Option<&'static str> {
+    if text.lines().all(|line| line.trim().is_empty() || line.starts_with('#')) {
+        return Some("the file is empty");
+    }
+    let line = text.lines().nth(usize::try_from(line?).ok()?.checked_sub(1)?)?;
+    match line {
+        _ if line.trim_start().starts_with("```") => Some("remove the Markdown code fence"),
+        _ if line.contains(['\u{a0}', '\u{202f}', '\u{3000}']) => Some("the line has a non-breaking space"),
+        _ if line.contains(['\u{200b}', '\u{2060}']) => Some("the line has a zero-width character"),
+        _ if line.contains(['“', '”', '‘', '’']) => Some("the line has typographic quotes"),
+        _ => None,
+    }
 }
 
 /// The last `word:` on the line before the column: the key whose value is wrong.
@@ -306,6 +426,64 @@ mod tests {
         assert!(bad.starts_with("c.yaml:1:7: cluster name \"Demo\" may hold"), "{bad}");
         assert!(error("name: demo\nname: demo\n").contains("duplicate"));
         assert!(error("").contains("c.yaml"));
+    }
+
+    #[test]
+    fn common_spellings_mean_the_same() {
+        let read = |text: &str| ClusterSpec::from_yaml("c.yaml", text).unwrap();
+        let plain = "name: demo\nimage: x\nnodes: [{name: a, machine: {disks: [{name: d, size: 2GiB, role: data}]}}]\n\
+            engine: incus\nmachine: {backend: qemu, memory: 512MiB}\n\
+            services: [{name: s, command: [Data], restart: on-failure}]\n";
+        for (from, to) in [
+            ("incus", "Incus"),
+            ("qemu", "QEMU"),
+            ("role: data", "role: Data"),
+            ("on-failure", "OnFailure"),
+            ("2GiB", "2Gi"),
+            ("2GiB", "2g"),
+            ("512MiB", "512 mib"),
+            ("\n", "\r\n"),
+            ("name: demo", "\u{feff}name: demo"),
+            ("failure}]\n", "failure}]\n---"),
+            ("failure}]\n", "failure}]\n--- # next\r\n\n# nothing\n---\n...\n"),
+        ] {
+            assert_eq!(read(&plain.replace(from, to)), read(plain), "{to:?}");
+        }
+        assert_eq!(read(plain).services[0].command, ["Data"]);
+        assert!(error(&format!("{plain}---\nname: b\n")).contains("several YAML documents"));
+    }
+
+    #[test]
+    fn a_newer_version_is_reported_before_unknown_keys() {
+        assert!(error("later: 1\nschema: 2\n").ends_with("upgrade Stead"));
+        let read = |json| super::from_json_within::<crate::rates::Limits>("f", json, 100);
+        assert!(read(r#"{"schema": 1}"#).unwrap().is_none());
+        assert!(read(r#"{"later": 1, "schema": 2}"#).unwrap_err().to_string().ends_with("upgrade Stead"));
+        assert!(read(r#"{"schema": 1, "later": 1}"#).unwrap_err().to_string().contains("unknown key"));
+    }
+
+    #[test]
+    fn invisible_causes_are_named() {
+        for (text, cause) in [
+            ("", "the file is empty"),
+            ("```yaml\nname: a\n```\n", "code fence"),
+            ("name:\u{a0}a\n", "non-breaking space"),
+            ("name: “a”\n", "typographic quotes"),
+        ] {
+            assert!(error(text).contains(cause), "{}", error(text));
+        }
+    }
+
+    #[test]
+    fn errors_are_one_short_line() {
+        for value in ["x".repeat(100_000), "x\\n \\e".repeat(20_000)] {
+            for text in
+                [format!("engine: \"{value}\""), format!("? \"{value}\"\n: 1"), format!("nodes: \"{value}\"")]
+            {
+                let error = error(&text);
+                assert!(error.len() < 1400 && !error.contains(char::is_control), "{error}");
+            }
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::{
     cli::App,
     error::{Doing, Error, Result},
     ssh_link,
-    verbs::inventory::group,
+    verbs::inventory::{group, host_name, literal},
 };
 use serde_json::{Map, Value, json};
 use std::{
@@ -54,11 +54,15 @@ impl Host {
         let remote = target.remote.as_ref().map(ToString::to_string);
         let of =
             remote.or(target.cluster.as_ref().map(ToString::to_string)).unwrap_or_else(|| "host".to_owned());
-        let directory = ssh_link::directory(app).join(of).join(format!("{}.{}", id.project, id.name));
+        let directory = ssh_link::directory(app).join(of).join(format!(
+            "{}.{}",
+            host_name(&id.project),
+            host_name(&id.name)
+        ));
         stead_files::private_dir(&directory)
             .context("cannot make the directory of the instance's inventory")?;
         let instance = instance.write(&directory)?;
-        Ok(Self { name: id.name.clone(), directory, link, instance, is_inside })
+        Ok(Self { name: host_name(&id.name), directory, link, instance, is_inside })
     }
 
     /// Through the engine: without an ssh server.
@@ -76,6 +80,9 @@ impl Host {
     pub async fn by_ssh(&self, task: &Task<'_>, key: Option<&Path>) -> Result<Variables> {
         let deadline = Instant::now() + task.patience;
         let known_hosts = self.directory.join("known_hosts");
+        for path in [&known_hosts, &self.link].into_iter().map(PathBuf::as_path).chain(key) {
+            check_ssh_path(path)?;
+        }
         loop {
             let keys = task.host_keys().await?;
             let addresses = task.now().await?.global_addresses();
@@ -115,19 +122,19 @@ impl Host {
     fn options(&self, address: IpAddr, known_hosts: &Path, key: Option<&Path>) -> Vec<String> {
         let mut options = vec![
             format!("HostKeyAlias={}", self.name),
-            format!("UserKnownHostsFile=\"{}\"", known_hosts.display()),
+            format!("UserKnownHostsFile={}", ssh_word(known_hosts)),
             "GlobalKnownHostsFile=/dev/null".to_owned(),
             "StrictHostKeyChecking=yes".to_owned(),
             // No connection outlives its command: another instance may have this address a minute later.
             "ControlPath=none".to_owned(),
         ];
         if self.is_inside {
-            let (link, instance) = (word(&self.link), word(&self.instance));
+            let [link, instance] = [&self.link, &self.instance].map(|path| word(path).replace('%', "%%"));
             let to = SocketAddr::new(address, SSH_PORT);
             options.push(format!("ProxyCommand={link} -F {instance} -W {to} {}", self.name));
         }
         if let Some(key) = key {
-            options.push(format!("IdentityFile=\"{}\"", key.display()));
+            options.push(format!("IdentityFile={}", ssh_word(key)));
             options.push("IdentitiesOnly=yes".to_owned());
         }
         options
@@ -193,13 +200,29 @@ async fn log_in(options: &[String], address: IpAddr) -> Result<std::result::Resu
     })
 }
 
+/// Rejects a path that ssh_config(5) has no way to quote.
+pub fn check_ssh_path(path: &Path) -> Result<()> {
+    match path.to_str().is_some_and(|text| !text.contains(char::is_control) && !text.contains("${")) {
+        true => Ok(()),
+        false => Err(Error::bad_input(format!(
+            "ssh cannot be configured with the path {path:?}: it contains a control character, `${{` or invalid UTF-8"
+        ))),
+    }
+}
+
+/// A path as a word of an ssh configuration, which gives `%` and `"` a meaning.
+pub fn ssh_word(path: &Path) -> String {
+    let text = path.display().to_string().replace('%', "%%").replace('\\', "\\\\").replace('"', "\\\"");
+    format!("\"{text}\"")
+}
+
 /// A path as a word of a shell's.
 fn word(path: &Path) -> String {
     quoted(&path.display().to_string())
 }
 
 fn variables(value: Value) -> Variables {
-    match value {
+    match literal(value) {
         Value::Object(variables) => variables,
         _ => Variables::new(),
     }

@@ -13,6 +13,7 @@ use std::{
 };
 use stead_cluster::{Host, Layout};
 use stead_machine::session;
+use stead_model::text::excerpt;
 
 /// Where images and clusters are kept when nobody says otherwise.
 const STATE_DIR: &str = "/var/lib/stead";
@@ -247,14 +248,18 @@ fn usage(error: &clap::Error, arguments: &[OsString], terminals: Terminals, outp
     let text = error.render();
     if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
         let text = if terminals.stdout { text.ansi().to_string() } else { text.to_string() };
-        return output.print(text).map_or(1, |()| 0);
+        return output.print_raw(text).map_or(1, |()| 0);
     }
+    let text = match error.kind() {
+        // The text is the help, and quotes no argument.
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => text.to_string(),
+        _ => in_our_words(&excerpt(&text.to_string(), error::MAX_INPUT_MESSAGE_BYTES)),
+    };
     // What comes after `--` is another program's.
     if arguments.iter().take_while(|a| *a != "--").any(|a| a == "--json") {
-        return error::report_usage(&in_our_words(&text.to_string()), output);
+        return error::report_usage(&text, output);
     }
-    let text = if terminals.stderr { text.ansi().to_string() } else { text.to_string() };
-    output.note(in_our_words(&text).trim_end());
+    output.note(text.trim_end());
     2
 }
 

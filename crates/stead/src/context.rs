@@ -4,6 +4,7 @@ use std::{
     io::{self, IsTerminal},
     path::{Path, PathBuf},
 };
+use stead_model::text::Home;
 
 /// The process as the command sees it.
 #[derive(Debug, Clone)]
@@ -80,9 +81,18 @@ impl Context {
         })
     }
 
-    /// A path as the user means it, made absolute; without `.` in it.
+    /// A path as the user means it, made absolute; without `.` in it. Expands `~`, which a shell leaves in `--option=~/file`.
     pub fn absolute(&self, path: &Path) -> PathBuf {
+        let mut path = path.to_owned();
+        if let Some(home) = self.tilde(&self.directory) {
+            home.expand(&mut path);
+        }
         self.directory.join(path).components().collect()
+    }
+
+    /// What `~` stands for in paths relative to `base`. `None` without `HOME`, or if `base` has an entry named `~`.
+    pub fn tilde(&self, base: &Path) -> Option<Home<'_>> {
+        self.home.as_deref().filter(|_| !base.join("~").exists()).map(Home)
     }
 }
 

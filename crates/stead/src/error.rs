@@ -6,7 +6,12 @@
 use crate::output::Output;
 use serde::Serialize;
 use std::fmt::Display;
-use stead_model::{Failure, FailureKind};
+use stead_model::{Failure, FailureKind, text::excerpt};
+
+/// Limit on a message about bad input and on a hint, in bytes: they may quote the input.
+pub const MAX_INPUT_MESSAGE_BYTES: usize = 2000;
+/// Limit on other messages, in bytes: they may end with the last lines of a console or a log.
+const MAX_MESSAGE_BYTES: usize = 32 << 10;
 
 /// The hint of every failure that has none of its own and is Stead's fault.
 const DEFECT: &str = "this is a defect of stead: please report it with the command and this message";
@@ -150,7 +155,9 @@ impl Report {
         let hint = source.hint().or_else(|| (kind == FailureKind::Internal).then(|| DEFECT.to_owned()));
         let chain = stead_os::chain(&**source);
         let parts: Vec<&str> = doing.iter().map(String::as_str).chain([chain.trim_end()]).collect();
-        let message = parts.join(": ");
+        let limit = if kind == FailureKind::BadInput { MAX_INPUT_MESSAGE_BYTES } else { MAX_MESSAGE_BYTES };
+        let message = excerpt(&parts.join(": "), limit);
+        let hint = hint.map(|hint| excerpt(&hint, limit));
         Some(Self { kind, message, hint, exit_code: kind.exit_code() })
     }
 
@@ -158,13 +165,22 @@ impl Report {
         if json {
             output.note(serde_json::json!({ "error": self }));
         } else {
-            output.note(format_args!("error: {}", self.message));
+            output.note(format_args!("error: {}", indented(&self.message)));
             if let Some(hint) = &self.hint {
-                output.note(format_args!("hint: {hint}"));
+                output.note(format_args!("hint: {}", indented(hint)));
             }
         }
         self.exit_code
     }
+}
+
+/// Indents all lines after the first, so that a line break in a name cannot start a message of its own.
+fn indented(text: &str) -> String {
+    let indent = |(at, line): (usize, &str)| match at == 0 || line.starts_with(char::is_whitespace) {
+        true => line.to_owned(),
+        false => format!("  {line}"),
+    };
+    text.split_inclusive('\n').enumerate().map(indent).collect()
 }
 
 /// Prints an error with its causes and its hint, and gives the exit code.

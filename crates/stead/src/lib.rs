@@ -12,6 +12,7 @@ mod fault_args;
 mod fleet_view;
 mod fleet_work;
 mod fleet_world;
+mod input;
 mod lab_view;
 mod member_shell;
 mod output;

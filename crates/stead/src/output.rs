@@ -3,10 +3,11 @@
 use crate::error::{Error, Result};
 use serde::Serialize;
 use std::{
-    fmt::{Display, Write as _},
+    fmt::Display,
     io::{self, Write},
     sync::{Arc, Mutex, PoisonError},
 };
+use stead_model::text::{one_line, printable};
 
 /// Standard output and standard error of a command. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -98,11 +99,19 @@ impl Output {
         self.err.clone()
     }
 
-    /// Prints on standard output.
+    /// Prints text on standard output, with control characters escaped: it may contain names from any source.
+    ///
+    /// # Errors
+    /// As [`Output::print_raw`].
+    pub(crate) fn print(&self, text: impl AsRef<str>) -> Result<()> {
+        self.print_raw(printable(text.as_ref()))
+    }
+
+    /// Writes bytes unchanged to standard output: consoles, logs, and text that is already quoted for another program.
     ///
     /// # Errors
     /// [`Error::ReaderGone`] when nobody reads it any more.
-    pub(crate) fn print(&self, text: impl AsRef<[u8]>) -> Result<()> {
+    pub(crate) fn print_raw(&self, text: impl AsRef<[u8]>) -> Result<()> {
         let mut out = self.out();
         match out.write_all(text.as_ref()).and_then(|()| out.flush()) {
             Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Error::ReaderGone),
@@ -124,38 +133,29 @@ impl Output {
     /// Prints a line on standard error, if anybody reads it.
     pub(crate) fn note(&self, text: impl Display) {
         let mut err = self.err();
-        let line = format!("{}\n", plain(&text.to_string()));
+        let line = format!("{}\n", printable(&text.to_string()));
         let _ = err.write_all(line.as_bytes()).and_then(|()| err.flush());
     }
 }
 
-/// Text without what a terminal would obey: names and settings in it may be anybody's.
-fn plain(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() && !matches!(c, '\n' | '\t') { '\u{fffd}' } else { c }).collect()
-}
+/// Widest column that is aligned, in characters. A longer cell shifts only its own row.
+const MAX_COLUMN_WIDTH: usize = 1000;
 
-/// A table with aligned columns, as text.
+/// A table with aligned columns, as text. Each row is one line, whatever its cells contain.
 pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
-    let mut widths: Vec<usize> = header.iter().map(|h| h.chars().count()).collect();
-    for row in rows {
-        for (w, cell) in widths.iter_mut().zip(row) {
-            *w = (*w).max(cell.chars().count());
+    let mut all: Vec<Vec<String>> = vec![header.iter().map(one_line).collect()];
+    all.extend(rows.iter().map(|row| row.iter().map(one_line).collect()));
+    let mut widths = vec![0; header.len()];
+    for row in &all {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.chars().count().clamp(*width, MAX_COLUMN_WIDTH);
         }
     }
-    let mut out = String::new();
-    let mut line = |cells: &mut dyn Iterator<Item = &str>| {
-        let mut text = String::new();
-        for (cell, width) in cells.zip(&widths) {
-            let _ = write!(text, "{:<width$}  ", plain(cell));
-        }
-        out.push_str(text.trim_end());
-        out.push('\n');
+    let line = |row: &Vec<String>| {
+        let text: String = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}  ")).collect();
+        format!("{}\n", text.trim_end())
     };
-    line(&mut header.iter().copied());
-    for row in rows {
-        line(&mut row.iter().map(String::as_str));
-    }
-    out
+    all.iter().map(line).collect()
 }
 
 /// Bytes for people: `107 MiB`.
@@ -176,6 +176,14 @@ mod tests {
     fn tables_align() {
         let rows = vec![vec!["node1".into(), "running".into()], vec!["n".into(), String::new()]];
         assert_eq!(table(&["NAME", "PHASE"], &rows), "NAME   PHASE\nnode1  running\nn\n");
+    }
+
+    #[test]
+    fn a_cell_stays_in_its_row() {
+        let rows = vec![vec!["a\nb\x1b".into(), "c".into()], vec!["x".repeat(70_000), "y".into()]];
+        let text = table(&["A", "B"], &rows);
+        assert_eq!(text.lines().count(), 3);
+        assert!(text.contains(r"a\nb\u001b ") && !text.contains('\x1b'));
     }
 
     #[test]

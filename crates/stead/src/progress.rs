@@ -5,7 +5,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use std::{collections::BTreeMap, io, time::Duration};
 use stead_cluster::{Event, Events};
-use stead_model::NodeName;
+use stead_model::{
+    NodeName,
+    text::{one_line, printable},
+};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::mpsc,
@@ -96,7 +99,7 @@ impl Screen {
                 }
                 let bar = self.bars.add(ProgressBar::new_spinner().with_style(style("{spinner} {msg}")));
                 bar.enable_steady_tick(Duration::from_millis(100));
-                bar.set_message(text);
+                bar.set_message(one_line(text));
                 self.step = Some(bar);
             }
             Event::Node { node, phase, detail } => {
@@ -110,7 +113,7 @@ impl Screen {
                     bar.enable_steady_tick(Duration::from_millis(100));
                     bar
                 });
-                let message = format!("{phase:<9} {detail}");
+                let message = one_line(format_args!("{phase:<9} {detail}"));
                 if matches!(phase, "online" | "running" | "stopped" | "failed") {
                     bar.finish_with_message(message);
                 } else {
@@ -118,7 +121,7 @@ impl Screen {
                 }
             }
             Event::Warning { text } => {
-                let _ = self.bars.println(format!("warning: {text}"));
+                let _ = self.bars.println(format!("warning: {}", printable(&text)));
             }
         }
     }

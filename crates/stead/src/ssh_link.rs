@@ -10,7 +10,7 @@ use crate::{
     Context, Output,
     cli::{App, Exit, host, join_session},
     error::{Doing, Error, Result, report},
-    verbs::{exec, fleet::Target},
+    verbs::{exec, fleet::Target, inventory::host_name},
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -129,7 +129,9 @@ fn on_node(app: &App, line: Option<Line<'_>>) -> Result<Exit> {
         true => (name.to_owned(), shell.into()),
         false => {
             let status = app.wait(async { Ok(status::status(&app.host, &cluster).await?) })?;
-            let instance = status.instances.iter().find(|i| i.name.replace('/', ".") == name);
+            // Inventories saved from earlier releases have names that are not escaped.
+            let is_meant = |dotted: String| host_name(&dotted) == name || dotted == name;
+            let instance = status.instances.iter().find(|i| is_meant(i.name.replace('/', ".")));
             let instance = instance.ok_or_else(unknown)?;
             let client = Dialect::of(record.engine).ok_or_else(unknown)?.client();
             // The engine's list names those of other projects as `project/name`.

@@ -26,15 +26,18 @@ pub fn text(app: &App) -> String {
 
 /// Quotes a path for systemd (systemd.service(5)).
 fn quoted(path: &Path) -> String {
-    let path = path.to_string_lossy();
-    let special = |c: char| c.is_whitespace() || "\"'\\%$".contains(c);
-    match path.contains(special) {
-        false => path.into_owned(),
-        true => format!(
-            "\"{}\"",
-            path.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%").replace('$', "$$")
-        ),
+    let bytes = path.as_os_str().as_encoded_bytes();
+    let is_plain = |c: char| !c.is_whitespace() && !c.is_control() && !"\"'\\%$".contains(c);
+    if let Some(plain) = path.to_str().filter(|text| text.chars().all(is_plain)) {
+        return plain.to_owned();
     }
+    let escaped = |byte: &u8| match *byte {
+        b'\\' | b'"' => format!("\\{}", char::from(*byte)),
+        b'%' | b'$' => char::from(*byte).to_string().repeat(2),
+        b' '..=b'~' => char::from(*byte).to_string(),
+        _ => format!("\\x{byte:02x}"),
+    };
+    format!("\"{}\"", bytes.iter().map(escaped).collect::<String>())
 }
 
 #[cfg(test)]
@@ -44,6 +47,7 @@ mod tests {
     #[test]
     fn odd_paths_are_one_word() {
         assert_eq!(quoted(Path::new("/usr/bin/stead")), "/usr/bin/stead");
+        assert_eq!(quoted(Path::new("/a\nb\x1b")), r#""/a\x0ab\x1b""#);
         assert_eq!(quoted(Path::new("/a b/50%$\"")), r#""/a b/50%%$$\"""#);
     }
 }

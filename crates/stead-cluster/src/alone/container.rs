@@ -44,13 +44,15 @@ impl Program {
 
 /// Whether a path is that of a container image: a layout's folder, or an archive. Any other file is a kernel, or nothing.
 pub fn is_container(path: &Path) -> bool {
+    // Opening a named pipe would block.
+    if !path.is_file() {
+        return path.is_dir();
+    }
     let mut first = Vec::new();
     let end = TAR.0 + TAR.1.len();
     let read = File::open(path).and_then(|file| file.take(end as u64).read_to_end(&mut first));
-    path.is_dir()
-        || read.is_ok()
-            && (first.get(TAR.0..end) == Some(TAR.1)
-                || COMPRESSED.iter().any(|magic| first.starts_with(magic)))
+    read.is_ok()
+        && (first.get(TAR.0..end) == Some(TAR.1) || COMPRESSED.iter().any(|magic| first.starts_with(magic)))
 }
 
 /// Makes the image of a machine from a container image, in this user's own store. What is there already is not made again.

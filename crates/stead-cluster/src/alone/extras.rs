@@ -3,8 +3,7 @@
 use super::Wanted;
 use crate::ClusterError;
 use std::{
-    fs::File,
-    io::Read,
+    io::ErrorKind,
     os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
 };
@@ -45,13 +44,16 @@ fn metadata(path: PathBuf) -> Result<PathBuf, ClusterError> {
     if path.metadata().is_ok_and(|about| !about.is_file()) {
         return refuse("it is no file".to_owned());
     }
-    let mut text = Vec::new();
-    let read = File::open(&path).and_then(|file| file.take(MOST_METADATA + 1).read_to_end(&mut text));
-    if let Err(e) = read {
-        return refuse(format!("cannot read it: {e}"));
-    }
-    if text.len() as u64 > MOST_METADATA {
-        return refuse(format!("it is larger than {}", Bytes(MOST_METADATA)));
+    let text = match stead_files::input::read(&path, MOST_METADATA) {
+        Ok(text) => text,
+        Err(e) if e.kind() == ErrorKind::FileTooLarge => {
+            return refuse(format!("it is larger than {}", Bytes(MOST_METADATA)));
+        }
+        Err(e) => return refuse(format!("cannot read it: {e}")),
+    };
+    // The guest gets the file's bytes unchanged.
+    if matches!(text[..], [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+        return refuse("it begins with a byte order mark; save it as UTF-8 without one".to_owned());
     }
     match serde_json::from_slice::<serde_json::Value>(&text) {
         Ok(value) if value.is_object() => Ok(path),

@@ -123,7 +123,9 @@ pub fn wanted(parts: &[String], dir: &Path) -> Result<Config> {
                 if !path.is_file() {
                     return Err(ImageError::input(part, "is neither \"minimal\" nor \"full\" nor a file"));
                 }
-                Config::read(&fs::read(&path).at("read", &path)?).map_err(|e| bad(part, &e))?
+                let bytes =
+                    stead_files::input::read(&path, super::MAX_FILE_BYTES).map_err(|e| bad(part, &e))?;
+                Config::read(&bytes).map_err(|e| bad(part, &e))?
             }
         };
         wanted.merge(more);

@@ -9,6 +9,7 @@ use std::{
     fmt::{self, Display},
     io::{self, Read},
 };
+use stead_files::input;
 use stead_model::{Failure, FailureKind};
 
 /// What every option's name begins with in a configuration.
@@ -96,12 +97,12 @@ impl Config {
     pub fn read(bytes: &[u8]) -> Result<Self, ConfigError> {
         let text = match bytes {
             _ if is_kernel(bytes) => embedded(&bzimage::elf(bytes).map_err(ConfigError::Kernel)?)?,
-            _ => {
-                let plain = unpacked(bytes, bzimage::MAX_VMLINUX_BYTES)?;
-                if is_kernel(&plain) { embedded(&plain)? } else { plain }
-            }
+            _ if is_kernel(&header(bytes)?) => embedded(&unpacked(bytes, bzimage::MAX_VMLINUX_BYTES)?)?,
+            _ => unpacked(bytes, MAX_BYTES)?,
         };
-        Self::parse(&String::from_utf8_lossy(&text))
+        // Comments may be in any encoding.
+        let lossy = || String::from_utf8_lossy(&text).into_owned();
+        Self::parse(&input::decode(text.clone()).unwrap_or_else(|_| lossy()))
     }
 
     /// Reads the text. The last setting of an option counts, as it does for the kernel's own tools.
@@ -111,7 +112,7 @@ impl Config {
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let mut settings = BTreeMap::new();
         for (at, line) in text.lines().enumerate() {
-            let line = line.trim_end();
+            let line = line.trim();
             if let Some((name, setting)) = setting(line) {
                 settings.insert(name.to_owned(), setting);
             } else if !line.is_empty() && !line.starts_with('#') {
@@ -222,14 +223,17 @@ fn embedded(kernel: &[u8]) -> Result<Vec<u8>, ConfigError> {
     unpacked(&rest[..end], MAX_BYTES)
 }
 
-fn unpacked(bytes: &[u8], limit: u64) -> Result<Vec<u8>, ConfigError> {
-    let mut out = Vec::new();
+/// Enough of the decompressed bytes for [`is_kernel`].
+fn header(bytes: &[u8]) -> Result<Vec<u8>, ConfigError> {
+    let mut header = Vec::new();
     let reader = decompressed(io::Cursor::new(bytes.to_vec())).map_err(ConfigError::Read)?;
-    reader.take(limit + 1).read_to_end(&mut out).map_err(ConfigError::Read)?;
-    if out.len() as u64 > limit {
-        return Err(ConfigError::Read(io::Error::other(format!("it has more than {} MiB", limit >> 20))));
-    }
-    Ok(out)
+    reader.take(0x206).read_to_end(&mut header).map_err(ConfigError::Read)?;
+    Ok(header)
+}
+
+fn unpacked(bytes: &[u8], limit: u64) -> Result<Vec<u8>, ConfigError> {
+    let reader = decompressed(io::Cursor::new(bytes.to_vec())).map_err(ConfigError::Read)?;
+    input::read_from(reader, limit).map_err(ConfigError::Read)
 }
 
 #[cfg(test)]

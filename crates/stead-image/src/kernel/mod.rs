@@ -133,6 +133,9 @@ pub(crate) fn from_image(
     Ok(parts)
 }
 
+/// Limit on a kernel that a user names, in bytes. One with full debug information has most of a gigabyte.
+pub const MAX_FILE_BYTES: u64 = 2 << 30;
+
 /// A kernel given as a file, with its modules, if any, below `modules/lib/modules/<release>`.
 pub(crate) fn from_path(
     store: &Store,
@@ -140,7 +143,8 @@ pub(crate) fn from_path(
     path: &Path,
     modules: Option<&Path>,
 ) -> Result<KernelParts> {
-    let image = fs::read(path).at("read", path)?;
+    let image = stead_files::input::read(path, MAX_FILE_BYTES)
+        .map_err(|e| ImageError::input(format!("cannot read kernel {}", path.display()), e.to_string()))?;
     let (vmlinux, bzimage) = kernel_blobs(store, &path.display().to_string(), &image)?;
     let mut parts = KernelParts { release: String::new(), vmlinux, bzimage, modules: None, package: None };
     let Some(modules) = modules else { return Ok(parts) };

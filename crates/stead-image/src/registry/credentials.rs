@@ -8,11 +8,11 @@ use serde::Deserialize;
 use std::{
     collections::BTreeMap,
     fmt,
-    fs::File,
-    io::{self, Read, Write},
+    io::{self, Write},
     path::{Path, PathBuf},
     time::Duration,
 };
+use stead_files::input;
 use stead_os::{CommandError, Program};
 
 /// The largest file that is read, in bytes.
@@ -146,14 +146,13 @@ fn unusable(path: &Path, source: impl Into<Box<dyn std::error::Error + Send + Sy
 }
 
 fn read(path: &Path) -> io::Result<Option<Config>> {
-    let file = match File::open(path) {
+    let file = match input::open(path) {
         Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             return Ok(None);
         }
         other => other?,
     };
-    let mut text = String::new();
-    file.take(MAX_BYTES).read_to_string(&mut text)?;
+    let text = input::decode(input::read_from(file, MAX_BYTES)?)?;
     // `skopeo logout` may leave an empty file.
     if text.trim().is_empty() { Ok(None) } else { Ok(Some(serde_json::from_str(&text)?)) }
 }

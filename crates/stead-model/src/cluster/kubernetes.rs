@@ -17,7 +17,7 @@ use crate::{
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize, de::IntoDeserializer as _};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_untagged::UntaggedEnumVisitor;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -186,7 +186,7 @@ impl<'de> Deserialize<'de> for Cni {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         UntaggedEnumVisitor::new()
             .expecting("`bridge`, `none`, or the manifests of a network plugin")
-            .string(|network| PodNetwork::deserialize(network.into_deserializer()).map(Self::Network))
+            .string(|network| crate::text::variant(network).map(Self::Network))
             .map(|plugin| plugin.deserialize().map(Self::Installed))
             .deserialize(deserializer)
     }

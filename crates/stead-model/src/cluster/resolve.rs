@@ -125,6 +125,16 @@ impl ClusterSpec {
         self.entries().into_iter().map(|entry| entry.name).collect()
     }
 
+    /// Name and role of each node, in order.
+    pub(super) fn names_and_roles(&self) -> Vec<(NodeName, NodeName)> {
+        self.entries().into_iter().map(|entry| (entry.name, entry.role)).collect()
+    }
+
+    /// Whether nodes of this role forward packets.
+    pub(super) fn forwards(&self, role: &NodeName) -> bool {
+        self.roles.get(role).and_then(|role| role.forwards).unwrap_or(role.as_str() == ROUTER)
+    }
+
     /// Whether the role exists, even if no node has it now.
     pub(super) fn has_role(&self, role: &NodeName) -> bool {
         [NODE, ROUTER, TESTER].contains(&role.as_str())
@@ -204,7 +214,7 @@ impl ClusterSpec {
                 nics: self.nics(&entry),
                 index: index as u32,
                 number: entry.number,
-                forwards: role.forwards.unwrap_or(entry.role.as_str() == ROUTER),
+                forwards: self.forwards(&entry.role),
                 is_member: role.is_member(&entry.role),
                 image: role.image.clone(),
                 backend: machine.backend.unwrap_or_default(),
@@ -340,7 +350,7 @@ impl Network {
     }
 
     /// Whether a node of this role is on it.
-    fn has(&self, node: &NodeName, role: &NodeName) -> bool {
+    pub(super) fn has(&self, node: &NodeName, role: &NodeName) -> bool {
         self.nodes.as_ref().is_none_or(|on_it| on_it.contains(node) || on_it.contains(role))
     }
 

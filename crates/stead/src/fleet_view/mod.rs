@@ -25,7 +25,7 @@ pub fn text(found: &Overview) -> String {
         false => output::table(&["MEMBER", "STATE", "DOMAIN", "INSTANCES", "MEMORY", "CPU"], &rows) + "\n",
     };
     for line in remarks(found) {
-        text += &format!("{line}\n");
+        text += &format!("{}\n", stead_model::text::one_line(line));
     }
     text
 }

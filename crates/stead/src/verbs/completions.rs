@@ -10,7 +10,7 @@ use clap::{Args, CommandFactory};
 #[derive(Debug, Args)]
 pub struct Completions {
     /// The shell.
-    #[arg(value_enum)]
+    #[arg(value_enum, ignore_case = true)]
     shell: clap_complete::Shell,
 }
 
@@ -18,7 +18,7 @@ impl Run for Completions {
     fn run(self, app: &App) -> Result<Exit> {
         let mut text = Vec::new();
         clap_complete::generate(self.shell, &mut Cli::command(), "stead", &mut text);
-        app.output.print(text)?;
+        app.output.print_raw(text)?;
         Ok(Exit::SUCCESS)
     }
 }

@@ -60,7 +60,7 @@ impl Part {
     pub fn show(&self, app: &App, path: &Path) -> Result<Exit> {
         let text = files::tail(path, self.tail as usize);
         if !text.is_empty() {
-            app.output.print(text + "\n")?;
+            app.output.print_raw(text + "\n")?;
         }
         if !self.follow {
             return Ok(Exit::SUCCESS);
@@ -81,7 +81,7 @@ impl Part {
                     let mut more = Vec::new();
                     file.seek(SeekFrom::Start(at))?;
                     at += file.take(size - at).read_to_end(&mut more)? as u64;
-                    app.output.print(&more)?;
+                    app.output.print_raw(&more)?;
                 }
             }
         })

@@ -32,7 +32,7 @@ impl Run for Env {
         }
         let env = app.wait(async { Ok(client_env::client_env(host, &self.cluster).await?) })?;
         for (variable, value) in &env.environment {
-            app.output.print(format!("export {variable}={}\n", quoted(value)))?;
+            app.output.print_raw(format!("export {variable}={}\n", quoted(value)))?;
         }
         Ok(Exit::SUCCESS)
     }

@@ -20,7 +20,7 @@ use std::{
 use stead_cluster::lab::{self, Lab};
 use stead_files::Durability;
 use stead_machine::supervise;
-use stead_model::{ClusterName, ClusterSpec, Topology};
+use stead_model::{ClusterName, Topology};
 use tokio::sync::watch;
 
 /// Interval of the page's events.
@@ -64,10 +64,13 @@ impl Run for Graph {
             Some(lab) => lab.topology().clone(),
             None => {
                 let (name, text) = super::read_text(app, Path::new(&self.what))?;
-                let spec = ClusterSpec::from_yaml(&name, &text)?;
+                let spec = crate::input::cluster_file(app, &name, &text)?;
                 Topology::of(&spec).map_err(|(key, why)| Error::bad_input(format!("{name}: {key}: {why}")))?
             }
         };
+        if self.serve.is_some() && lab.is_none() {
+            return Err(Error::bad_input("a file has no traffic to show: name a cluster"));
+        }
         let picture = Picture::of(&topology);
         if let Some(file) = &self.svg {
             let path = app.context.absolute(file);
@@ -75,8 +78,7 @@ impl Run for Graph {
             stead_files::write(&path, svg.as_bytes(), Durability::Volatile)
                 .named_by_user(format!("cannot write {}", file.display()))?;
         }
-        if let Some(port) = self.serve {
-            let lab = lab.ok_or_else(|| Error::bad_input("a file has no traffic to show: name a cluster"))?;
+        if let Some((port, lab)) = self.serve.zip(lab) {
             return app.wait_and_leave(serve(app, &lab, &self.what, &picture, port));
         }
         match self.json {

@@ -77,7 +77,7 @@ impl Hosts {
             return;
         }
         for instance in &status.instances {
-            let name = format!("{}.{cluster}", instance.name.replace('/', "."));
+            let name = format!("{}.{cluster}", host_name(&instance.name.replace('/', ".")));
             if self.variables.contains_key(&name) {
                 continue;
             }
@@ -107,7 +107,7 @@ impl Hosts {
         if let (Value::Object(all), Value::Object(more)) = (&mut variables, more) {
             all.extend(more);
         }
-        self.variables.insert(name.clone(), variables);
+        self.variables.insert(name.clone(), literal(variables));
         for group in groups.into_iter().map(str::to_owned).chain([group(cluster.as_str())]) {
             self.groups.entry(group).or_default().push(name.clone());
         }
@@ -123,5 +123,67 @@ impl Hosts {
 
 /// Ansible's names of groups have no hyphens.
 pub fn group(name: &str) -> String {
-    name.replace('-', "_")
+    host_name(&name.replace('-', "_"))
+}
+
+/// A name that Ansible and ssh take literally: they evaluate host names as templates, patterns and options.
+///
+/// ASCII characters with a meaning there, and control characters, become `_` and their hex code.
+pub fn host_name(name: &str) -> String {
+    let escaped = |(at, c): (usize, char)| {
+        let is_plain = c.is_ascii_alphanumeric()
+            || "._+=".contains(c)
+            || (c == '-' && at > 0)
+            || !(c.is_ascii() || c.is_control());
+        if is_plain { c.to_string() } else { format!("_{:02x}", u32::from(c)) }
+    };
+    name.char_indices().map(escaped).collect()
+}
+
+/// Marks the strings that Ansible would evaluate as Jinja templates as unsafe, which makes it keep them as text.
+pub fn literal(value: Value) -> Value {
+    match value {
+        Value::String(text) if ["{{", "{%", "{#", "#jinja2:"].iter().any(|start| text.contains(start)) => {
+            json!({ "__ansible_unsafe": text })
+        }
+        Value::Array(items) => items.into_iter().map(literal).collect(),
+        Value::Object(map) => map.into_iter().map(|(key, value)| (key, literal(value))).collect(),
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::{fs, os::unix::fs::PermissionsExt, process::Command};
+
+    #[test]
+    fn ordinary_names_are_unchanged() {
+        assert_eq!(host_name("my-project.web-1"), "my-project.web-1");
+        assert_eq!(host_name("-a\n{{b}}"), "_2da_0a_7b_7bb_7d_7d");
+        let variables = json!({ "a": ["b", 1], "c": "{d}" });
+        assert_eq!(literal(variables.clone()), variables);
+    }
+
+    #[test]
+    fn ansible_does_not_evaluate_names() {
+        let Some(ansible) = stead_os::command::find_own("ansible") else {
+            println!("SKIP ansible_does_not_evaluate_names: ansible is not installed");
+            return;
+        };
+        let mut hosts = Hosts::default();
+        let more = json!({ "stead_instance": "{{7*7}}/e1" });
+        hosts.put(host_name("{{7*7}}.e1"), &"c".parse().unwrap(), Path::new("/{{8*8}}"), more, [INSTANCES]);
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("inventory.json"), hosts.document().to_string()).unwrap();
+        let script = dir.path().join("inventory");
+        fs::write(&script, "#!/bin/sh\nexec cat \"$0.json\"\n").unwrap();
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+        let message = "msg={{stead_instance}},{{ansible_ssh_executable}},{{inventory_hostname}}";
+        let mut run = Command::new(ansible);
+        run.arg("-i").arg(script).args([INSTANCES, "-m", "debug", "-a", message]);
+        let output = run.env("HOME", dir.path()).env("LC_ALL", "C.UTF-8").output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(text.contains("{{7*7}}/e1,/{{8*8}},_7b_7b7_2a7_7d_7d.e1"), "{output:?}");
+    }
 }

@@ -50,7 +50,7 @@ impl Part {
             let mut chunks = agent.logs(Some(&self.service), tail, self.follow).await?;
             loop {
                 match chunks.next_chunk().await {
-                    Ok(Some(bytes)) => app.output.print(&bytes)?,
+                    Ok(Some(bytes)) => app.output.print_raw(&bytes)?,
                     Ok(None) => break,
                     // The node's end is the end of what is followed.
                     Err(e) if self.follow && e.is_unreachable() => {

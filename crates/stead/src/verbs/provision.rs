@@ -9,6 +9,7 @@ use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
     fleet_work::clock,
+    input::{MAX_LARGE_BYTES, read_text_within},
     member_shell::ShellArgument,
     ssh_link,
 };
@@ -66,7 +67,7 @@ pub struct Provision {
     #[arg(long, value_name = "PLAYBOOK", value_hint = ValueHint::FilePath)]
     ansible: Option<PathBuf>,
     /// An Ansible group that it is in, besides that of its `user.stead.group`; may be repeated.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", requires = "ansible")]
     group: Vec<String>,
     /// How long the instance may take to start, and then its ssh server.
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
@@ -164,7 +165,18 @@ async fn provision(
 impl Provision {
     /// What is wanted, with all files read and programs found that it needs.
     fn wanted(&self, app: &App, key: Option<&Key>) -> Result<Wanted> {
-        let script = self.bootstrap.as_deref().map(|file| read_text(app, file)).transpose()?;
+        if let Some(option) = self.described.option_for_new().filter(|_| self.create.is_none()) {
+            return Err(Error::bad_input(format!("{option} describes a new instance and requires --create")));
+        }
+        let script =
+            self.bootstrap.as_deref().map(|file| read_text_within(app, file, MAX_LARGE_BYTES)).transpose()?;
+        if let Some((name, text)) = &script
+            && text.split_once('\n').is_some_and(|(first, _)| first.ends_with('\r'))
+        {
+            return Err(Error::bad_input(format!(
+                "{name} has Windows (CRLF) line endings; convert it with dos2unix"
+            )));
+        }
         let playbook = self.ansible.as_deref().map(|file| app.context.absolute(file));
         if let (Some(typed), false) = (&self.ansible, playbook.as_deref().is_none_or(Path::is_file)) {
             return Err(Error::bad_input(format!("there is no playbook {}", typed.display())));

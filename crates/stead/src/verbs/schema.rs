@@ -11,7 +11,7 @@ use stead_model::{ClusterSpec, MachineFile, Manifest, NodeSpec, PodFile, Recipe}
 #[derive(Debug, Args)]
 pub struct Schema {
     /// The format.
-    #[arg(value_enum)]
+    #[arg(value_enum, ignore_case = true)]
     of: Format,
 }
 

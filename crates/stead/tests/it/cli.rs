@@ -1,5 +1,7 @@
 //! The command line without a running cluster: help, bad input, schemas, man pages. In this process, without root.
 
+mod input;
+
 use serde_json::Value;
 use std::{
     ffi::OsString,

@@ -3,7 +3,7 @@
 use super::Target;
 use crate::{
     cli::{App, Exit, Run},
-    error::Result,
+    error::{Error, Result},
 };
 use clap::{Args, ValueEnum};
 use stead_fleet::frontend::{Frontend as Configuration, IpNet};
@@ -17,18 +17,19 @@ use stead_fleet::frontend::{Frontend as Configuration, IpNet};
 #[derive(Debug, Args)]
 pub struct Frontend {
     /// Whose configuration.
+    #[arg(ignore_case = true)]
     program: Program,
     #[command(flatten)]
     target: Target,
     /// The shared address, which no host has yet, with the prefix of its network.
     #[arg(long, value_name = "ADDRESS/PREFIX")]
     address: IpNet,
-    /// The port to connect to.
-    #[arg(long, default_value_t = 8443)]
-    port: u16,
-    /// The network interface of the hosts that share the address.
-    #[arg(long, value_name = "NAME", default_value = "eth0")]
-    interface: String,
+    /// For haproxy: the port to connect to [default: 8443]
+    #[arg(long)]
+    port: Option<u16>,
+    /// For keepalived: the network interface of the hosts that share the address [default: eth0]
+    #[arg(long, value_name = "NAME", value_parser = interface)]
+    interface: Option<String>,
     /// Number of the address for keepalived, from 1: no other in the same network may have it [default: the address'
     /// last byte]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
@@ -41,16 +42,32 @@ enum Program {
     Haproxy,
 }
 
+/// For clap: the name of a network interface, without characters that keepalived's configuration gives a meaning.
+fn interface(name: &str) -> Result<String, &'static str> {
+    let is_valid = (1..=15).contains(&name.len())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-+".contains(c));
+    is_valid.then(|| name.to_owned()).ok_or("expected 1 to 15 letters, digits, '.', '_', '-' or '+'")
+}
+
 impl Run for Frontend {
     fn run(self, app: &App) -> Result<Exit> {
+        match self.program {
+            Program::Keepalived if self.port.is_some() => {
+                return Err(Error::bad_input("--port applies only to haproxy"));
+            }
+            Program::Haproxy if self.interface.is_some() || self.router_id.is_some() => {
+                return Err(Error::bad_input("--interface and --router-id apply only to keepalived"));
+            }
+            _ => {}
+        }
         app.wait(async {
             let client = self.target.any_client(app).await?;
             let members = self.target.answer(app, client.members()).await?;
             let member = |m: stead_incus::types::Member| (m.server_name, m.url.replace("https://", ""));
             let configuration = Configuration {
                 address: self.address,
-                port: self.port,
-                interface: self.interface,
+                port: self.port.unwrap_or(8443),
+                interface: self.interface.unwrap_or_else(|| "eth0".to_owned()),
                 router_id: self.router_id.unwrap_or_else(|| Configuration::router_id(&self.address)),
                 members: members.into_iter().map(member).collect(),
             };

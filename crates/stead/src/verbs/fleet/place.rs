@@ -11,6 +11,7 @@ use crate::{
 use clap::Args;
 use stead_fleet::{facts, facts::Asking, newcomers, newcomers::Asked};
 use stead_incus::types::Devices;
+use stead_model::text::one_line;
 use stead_placement::{place::Placement, snapshot::InstanceKind};
 
 /// Find members for new instances, or say why there are none; creates nothing.
@@ -64,6 +65,19 @@ pub struct Described {
 }
 
 impl Described {
+    /// The first option that was given and applies only to a new instance.
+    pub fn option_for_new(&self) -> Option<&'static str> {
+        let options = [
+            ("--profile", self.profile != ["default"]),
+            ("--config", !self.config.is_empty()),
+            ("--device", !self.device.is_empty()),
+            ("--vm", self.vm),
+            ("--architecture", self.architecture.is_some()),
+            ("--cluster-group", self.cluster_group.is_some()),
+        ];
+        options.into_iter().find_map(|(option, is_given)| is_given.then_some(option))
+    }
+
     /// In the words of the library, checked.
     pub fn asked(self) -> Result<Asked> {
         let mut devices = Devices::new();
@@ -121,10 +135,11 @@ fn shown(placement: &Placement) -> String {
         false => output::table(&["INSTANCE", "MEMBER", "USED THEN"], &rows),
     };
     for r in &placement.refused {
-        text += &format!("no member for {}: {}: {}\n", r.instance, r.verdict, r.why);
+        text += &one_line(format_args!("no member for {}: {}: {}", r.instance, r.verdict, r.why));
+        text.push('\n');
     }
     for finding in &placement.findings {
-        text += &format!("{finding}\n");
+        text += &format!("{}\n", one_line(finding));
     }
     text
 }

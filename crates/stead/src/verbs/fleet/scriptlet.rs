@@ -10,6 +10,7 @@ use stead_fleet::scriptlet;
 
 /// Print the scriptlet by which the server itself places new instances as `place` would; or install it there.
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("change").args(["install", "remove"]))]
 pub struct Scriptlet {
     #[command(flatten)]
     target: Target,
@@ -19,10 +20,10 @@ pub struct Scriptlet {
     #[arg(long, conflicts_with = "remove")]
     install: bool,
     /// Remove it from the server.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "policy")]
     remove: bool,
     /// Replace or remove a scriptlet that Stead did not write.
-    #[arg(long)]
+    #[arg(long, requires = "change")]
     force: bool,
 }
 

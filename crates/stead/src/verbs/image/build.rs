@@ -3,6 +3,7 @@
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
+    input::read_text,
     output,
 };
 use clap::{Args, ValueHint};
@@ -12,11 +13,12 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_image::{BuildPlan, BuildRequest, PlanStep, Progress};
+use stead_model::text::one_line;
 
 /// Build an image from a recipe. What has not changed is not built again.
 #[derive(Debug, Args)]
 pub struct Build {
-    /// The recipe.
+    /// The recipe; `-` is standard input.
     #[arg(value_hint = ValueHint::FilePath)]
     recipe: PathBuf,
     /// The node's program [default: `stead-node` beside this program]
@@ -44,11 +46,15 @@ impl Run for Build {
             None => app.host.exe.with_file_name("stead-node"),
         };
         let mut request = BuildRequest::new(app.context.absolute(&self.recipe), stead_node);
+        if self.recipe.as_os_str() == "-" {
+            request.recipe_text = Some(read_text(app, &self.recipe)?.1);
+        }
         request.refresh = self.refresh;
         request.unified = self.unified;
         let store = app.host.store()?;
         if self.dry_run {
             let plan = stead_image::plan(&store, &request)?;
+            plan.warnings.iter().for_each(|text| app.output.note(format!("warning: {text}")));
             match self.json {
                 true => app.output.json(&plan)?,
                 false => app.output.print(describe_plan(&plan))?,
@@ -82,8 +88,8 @@ pub fn shown<T>(app: &App, build: impl FnOnce(&mut dyn FnMut(Progress)) -> T) ->
     }
     bar.enable_steady_tick(Duration::from_millis(100));
     let built = build(&mut |progress| match progress {
-        Progress::Started { step, what } => bar.set_message(format!("{step}: {what}")),
-        Progress::Note { step, text } => bar.set_message(format!("{step}: {text}")),
+        Progress::Started { step, what } => bar.set_message(one_line(format_args!("{step}: {what}"))),
+        Progress::Note { step, text } => bar.set_message(one_line(format_args!("{step}: {text}"))),
         Progress::Warning { .. } | Progress::Done(_) => {}
     });
     bar.finish_and_clear();

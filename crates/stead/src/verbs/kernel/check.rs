@@ -16,7 +16,7 @@ pub struct Check {
     /// A file, an image, or CLUSTER/NODE; this host's own kernel when absent.
     kernel: Option<String>,
     /// What the kernel is for; may be repeated.
-    #[arg(long = "for", value_name = "PURPOSE", value_delimiter = ',')]
+    #[arg(long = "for", value_name = "PURPOSE", value_delimiter = ',', ignore_case = true)]
     purposes: Vec<Word>,
     /// Show what is there, too.
     #[arg(long, short)]

@@ -9,28 +9,20 @@ mod merge;
 use crate::{
     cli::{App, Exit, Run, verb_list},
     error::{Doing, Error, Result},
+    input::read_bytes,
 };
 use clap::{Args, ValueHint};
-use std::{
-    collections::BTreeMap,
-    fs::{self, File},
-    io::Read,
-    os::unix::fs::FileTypeExt,
-    path::Path,
-};
+use std::{collections::BTreeMap, fs, os::unix::fs::FileTypeExt, path::Path};
 use stead_agent::Event;
 use stead_cluster::remote;
 use stead_image::{
-    kernel::{build::KernelRequest, config::Config},
+    kernel::{MAX_FILE_BYTES, build::KernelRequest, config::Config},
     tools,
 };
 use stead_model::{ClusterName, ImageName, agent::ExecRequest, recipe::Debian};
 
 /// Where this host's kernel shows its configuration, if it was built to do so.
 const OWN: &str = "/proc/config.gz";
-
-/// No kernel is larger, bytes; one with all that a debugger wants has most of a gigabyte.
-const MAX_BYTES: u64 = 2 << 30;
 
 /// Build kernels, see what they are configured with, and what engines need of them.
 ///
@@ -77,8 +69,12 @@ impl Wanted {
     fn request(&self, app: &App) -> Result<KernelRequest> {
         let debian = Debian::archive(&self.suite, self.mirror.as_deref());
         let debian = debian.map_err(|why| Error::bad_input(format!("--suite or --mirror: {why}")))?;
+        let part = |part: &String| match part.starts_with('~') {
+            true => app.context.absolute(part.as_ref()).display().to_string(),
+            false => part.clone(),
+        };
         Ok(KernelRequest {
-            parts: self.config.clone(),
+            parts: self.config.iter().map(part).collect(),
             dir: app.context.directory.clone(),
             debian,
             refresh: self.refresh,
@@ -110,17 +106,11 @@ fn installed(release: &str) -> String {
 /// The configuration that the user means.
 fn named(app: &App, name: &str) -> Result<Config> {
     let path = app.context.absolute(name.as_ref());
-    if path.exists() {
+    if name == "-" || path.exists() {
         if path.metadata().is_ok_and(|about| about.file_type().is_char_device()) {
             return Err(Error::bad_input(format!("{name} is a device, and no kernel")));
         }
-        let mut bytes = Vec::new();
-        let file = File::open(&path).and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes));
-        file.named_by_user(format!("cannot read {name}"))?;
-        if bytes.len() as u64 > MAX_BYTES {
-            return Err(Error::bad_input(format!("{name} is larger than any kernel")));
-        }
-        return Config::read(&bytes).context(name);
+        return Config::read(&read_bytes(app, name.as_ref(), MAX_FILE_BYTES)?).context(name);
     }
     if let Some((cluster, node)) = name.split_once('/')
         && let Ok(cluster) = cluster.parse::<ClusterName>()

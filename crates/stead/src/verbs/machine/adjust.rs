@@ -44,7 +44,8 @@ impl Run for Adjust {
         let machine = Detached::find(&app.host, &self.name)?;
         let here = |disk: DiskWord| DiskWord { path: app.context.absolute(&disk.path), ..disk };
         let disks = self.limits.disks.into_iter().map(here).collect();
-        let wanted = Adjustment { disks, nics: self.limits.nics, balloon: self.limits.balloon };
+        let nics = self.limits.nics.into_iter().map(|nic| super::attach::expand_nic(app, nic)).collect();
+        let wanted = Adjustment { disks, nics, balloon: self.limits.balloon };
         app.wait(async { Ok(machine.adjust(&wanted).await?) })?;
         Ok(Exit::SUCCESS)
     }

@@ -8,7 +8,7 @@ use clap::{Args, ValueHint};
 use stead_cluster::alone::{detached::Detached, devices::Devices};
 use stead_model::{
     NodeName,
-    machine::{DiskWord, NicWord},
+    machine::{DiskWord, NicKind, NicWord},
 };
 
 /// Give a machine more disks and interfaces while it runs, and for later (QEMU).
@@ -41,8 +41,20 @@ impl Words {
     /// With the paths of disks as seen from here.
     pub fn here(self, app: &App) -> Devices {
         let here = |disk: DiskWord| DiskWord { path: app.context.absolute(&disk.path), ..disk };
-        Devices { disks: self.disks.into_iter().map(here).collect(), nics: self.nics }
+        Devices {
+            disks: self.disks.into_iter().map(here).collect(),
+            nics: self.nics.into_iter().map(|nic| expand_nic(app, nic)).collect(),
+        }
     }
+}
+
+/// A NIC from the command line, with `~` expanded in the path of its switch.
+pub fn expand_nic(app: &App, mut nic: NicWord) -> NicWord {
+    if let (NicKind::Switch(socket), Some(home)) = (&mut nic.kind, app.context.tilde(&app.context.directory))
+    {
+        home.expand(socket);
+    }
+    nic
 }
 
 impl Run for Attach {

@@ -64,7 +64,7 @@ impl Run for Console {
             _ => Error::failed(format!("cannot connect to the console of machine {name}: {e}")),
         })?;
         app.output.note(format_args!("stead: console of machine {name}; Ctrl-] leaves it"));
-        app.output.print(files::tail(&path, BEFORE))?;
+        app.output.print_raw(files::tail(&path, BEFORE))?;
         let _raw = Raw::enter()?;
         let (left, mut leaves) = mpsc::unbounded_channel();
         let (mut screen, mut keyboard) = (socket.try_clone()?, socket);

@@ -21,6 +21,7 @@ use serde::Serialize;
 use std::{
     fs::File,
     io::{self, Read, Write},
+    os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
     thread,
 };
@@ -81,8 +82,8 @@ pub struct Start {
     name: Option<NodeName>,
     /// What runs it: auto, qemu, firecracker; or namespace, on this host's own kernel, within a second and without another one's walls
     /// around it (root)
-    #[arg(long, value_parser = backend_choice, default_value = "auto", hide_default_value = true)]
-    backend: BackendChoice,
+    #[arg(long, value_parser = backend_choice)]
+    backend: Option<BackendChoice>,
     /// CPUs: a number, or a share of those that may be used here, as 50% [default: 1]
     #[arg(long, value_name = "N|P%")]
     cpus: Option<Cpus>,
@@ -337,6 +338,9 @@ impl Start {
             if let Some(folder) = app.context.absolute(path).parent().filter(|_| name != "-") {
                 base = folder.to_owned();
             }
+            if let Some(home) = app.context.tilde(&base) {
+                home.machine(&mut file);
+            }
         }
         // What was typed is relative to where it was typed.
         let here = |path: &Path| app.context.absolute(path);
@@ -357,9 +361,14 @@ impl Start {
                 ));
             }
         }
-        if self.backend != BackendChoice::Auto {
-            file.backend = self.backend;
-        }
+        let flags = [
+            ("cmdline", "--cmdline", self.cmdline.is_some()),
+            ("keep_size", "--keep-size", self.keep_size.is_some()),
+            ("metadata", "--metadata", self.metadata.is_some()),
+            ("nics", "--nic", !self.nics.is_empty()),
+            ("rng", "--rng", self.rng.is_some()),
+        ];
+        file.backend = self.backend.unwrap_or(file.backend);
         if !self.command.is_empty() {
             file.command = self.command;
         }
@@ -384,11 +393,30 @@ impl Start {
         file.jail = self.jail.or(file.jail);
         file.disks.extend(self.disks.into_iter().map(|disk| DiskWord { path: here(&disk.path), ..disk }));
         file.publish.extend(self.publish);
-        if self.nics == ["none"] {
+        if matches!(&self.nics[..], [only] if only.eq_ignore_ascii_case("none")) {
             file.nics = Some(Vec::new());
         } else if !self.nics.is_empty() {
             let nics: Result<Vec<NicWord>, _> = self.nics.iter().map(|word| word.parse()).collect();
-            file.nics = Some(nics.map_err(|e| Error::bad_input(format!("--nic {e}")))?);
+            let nics = nics.map_err(|e| Error::bad_input(format!("--nic {e}")))?;
+            file.nics = Some(nics.into_iter().map(|nic| super::attach::expand_nic(app, nic)).collect());
+        }
+        // Opening a named pipe would block.
+        let disks = file.disks.iter().map(|disk| &disk.path);
+        for path in
+            disks.chain(&file.kernel).chain(&file.initrd).chain(&file.keep).map(|path| base.join(path))
+        {
+            if path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()) {
+                return Err(Error::bad_input(format!("{} is a named pipe, not a file", path.display())));
+            }
+        }
+        // Errors in the file itself are reported later, and matter more.
+        for unused in file.unused_keys(self.detach).into_iter().filter(|_| file.check().is_ok()) {
+            match flags.iter().find(|(key, _, is_given)| *is_given && *key == unused.key) {
+                Some((_, flag, _)) => {
+                    return Err(Error::bad_input(format!("{flag} has no effect: {}", unused.reason)));
+                }
+                None => app.output.note(format_args!("warning: {unused}")),
+            }
         }
         Ok((file, base))
     }

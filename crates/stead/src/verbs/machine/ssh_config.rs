@@ -1,6 +1,7 @@
 //! `stead machine ssh-config`.
 
 use crate::{
+    ansible::{check_ssh_path, ssh_word},
     cli::{App, Exit, Run},
     error::{Error, Result},
 };
@@ -43,7 +44,10 @@ impl Run for SshConfig {
             (Ok(_), None) => {
                 let key = key(&machine)?;
                 let words: [&Path; 2] = [&app.context.exe, &app.host.state_dir];
-                let ([exe, state_dir], key) = (words.map(for_shell), quoted(&key));
+                for path in [words[0], words[1], &key] {
+                    check_ssh_path(path)?;
+                }
+                let ([exe, state_dir], key) = (words.map(for_shell), ssh_word(&key));
                 // The way there is the agent's, which both ends prove themselves for; a host key would say nothing more.
                 let _ = writeln!(
                     text,
@@ -56,12 +60,6 @@ impl Run for SshConfig {
         app.output.print(text)?;
         Ok(Exit::SUCCESS)
     }
-}
-
-/// A word of an ssh configuration, which gives `%` and `"` a meaning.
-fn quoted(path: &Path) -> String {
-    let text = path.display().to_string().replace('%', "%%").replace('\\', "\\\\").replace('"', "\\\"");
-    format!("\"{text}\"")
 }
 
 /// A word of a command that ssh gives to a shell.

@@ -43,7 +43,11 @@ impl Run for Start {
         let file = match file {
             Some(path) => {
                 let (name, text) = read_text(app, &path)?;
-                PodFile::from_yaml(&name, &text)?
+                let mut file = PodFile::from_yaml(&name, &text)?;
+                if let Some(home) = app.context.tilde(&app.context.directory) {
+                    home.pod(&mut file);
+                }
+                file
             }
             None => PodFile::default(),
         };

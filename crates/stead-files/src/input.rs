@@ -1,0 +1,158 @@
+//! Reads files that a user names: within a size limit, and in the encodings that editors and shells write.
+//!
+//! Owns the limit check, named pipes and decoding. Does not own the limits themselves (docs/limits.md lists them) or parsing.
+
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    fs::{Mode, OFlags, fcntl_setfl},
+    io::Errno,
+};
+use std::{
+    fs::File,
+    io::{self, Read},
+    os::unix::fs::FileTypeExt,
+    path::Path,
+};
+
+/// How long a named pipe may be without a writer, in seconds. A writer that has opened it may take any time.
+const WRITER_TIMEOUT_S: i64 = 3;
+
+/// Opens a file for reading. Unlike open(2), does not block forever on a named pipe without a writer.
+///
+/// # Errors
+/// As open(2); [`io::ErrorKind::TimedOut`] for such a pipe.
+pub fn open(path: &Path) -> io::Result<impl Read + use<>> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC | OFlags::NOCTTY;
+    let mut file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    let mut first = Vec::new();
+    if file.metadata()?.file_type().is_fifo() {
+        let timeout = Timespec { tv_sec: WRITER_TIMEOUT_S, tv_nsec: 0 };
+        let ready = loop {
+            match poll(&mut [PollFd::new(&file, PollFlags::IN)], Some(&timeout)) {
+                Err(Errno::INTR) => {}
+                ready => break ready?,
+            }
+        };
+        // Only a read distinguishes a silent writer (EAGAIN) from no writer (end of file); see pipe(7).
+        if ready == 0 && matches!((&mut file).take(1).read_to_end(&mut first), Ok(0)) {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "it is a named pipe without a writer"));
+        }
+    }
+    fcntl_setfl(&file, OFlags::empty())?;
+    Ok(io::Cursor::new(first).chain(file))
+}
+
+/// Reads a file of at most `limit` bytes. A larger regular file is rejected without being read.
+///
+/// # Errors
+/// As [`open`] and [`read_from`].
+pub fn read(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
+    if path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > limit) {
+        return Err(too_large(limit));
+    }
+    read_from(open(path)?, limit)
+}
+
+/// Reads a stream of at most `limit` bytes to its end.
+///
+/// # Errors
+/// As read(2); [`io::ErrorKind::FileTooLarge`] as soon as the limit is exceeded.
+pub fn read_from(reader: impl Read, limit: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    reader.take(limit.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > limit { Err(too_large(limit)) } else { Ok(bytes) }
+}
+
+/// Reads and decodes a text file of at most `limit` bytes.
+///
+/// # Errors
+/// As [`read`] and [`decode`].
+pub fn read_text(path: &Path, limit: u64) -> io::Result<String> {
+    decode(read(path, limit)?)
+}
+
+fn too_large(limit: u64) -> io::Error {
+    let limit = match limit {
+        _ if limit.is_multiple_of(1 << 20) => format!("{} MiB", limit >> 20),
+        _ if limit.is_multiple_of(1 << 10) => format!("{} KiB", limit >> 10),
+        _ => format!("{limit} bytes"),
+    };
+    io::Error::new(io::ErrorKind::FileTooLarge, format!("it is larger than the limit of {limit}"))
+}
+
+/// Decodes UTF-8, or UTF-16 as Windows PowerShell writes it, and drops the byte order mark. Line endings are kept.
+///
+/// # Errors
+/// [`io::ErrorKind::InvalidData`] for any other encoding.
+pub fn decode(mut bytes: Vec<u8>) -> io::Result<String> {
+    let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
+        let text: Option<String> = char::decode_utf16(units).map(Result::ok).collect();
+        text.filter(|_| bytes.len().is_multiple_of(2))
+            .ok_or_else(|| invalid("it is not valid UTF-16 text".into()))
+    };
+    match &bytes[..] {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
+            return Err(invalid("it is UTF-32 text; save it as UTF-8".into()));
+        }
+        [0xff, 0xfe, rest @ ..] => return utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => return utf16(rest, u16::from_be_bytes),
+        // Without a byte order mark, by the rule of YAML 1.2, section 5.2.
+        [1..=0x7f, 0, 1..=0x7f, 0, ..] => return utf16(&bytes, u16::from_le_bytes),
+        [0, 1..=0x7f, 0, 1..=0x7f, ..] => return utf16(&bytes, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, ..] => drop(bytes.drain(..3)),
+        _ => {}
+    }
+    String::from_utf8(bytes).map_err(|e| {
+        let valid = &e.as_bytes()[..e.utf8_error().valid_up_to()];
+        let line = valid.split(|byte| *byte == b'\n').count();
+        invalid(format!("it is not UTF-8 text (line {line})"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::fs::{CWD, mkfifoat};
+
+    #[test]
+    fn decodes_what_editors_write() {
+        let text = "name: é\r\n";
+        let utf16 = |mark: &str, unit: fn(u16) -> [u8; 2]| -> Vec<u8> {
+            format!("{mark}{text}").encode_utf16().flat_map(unit).collect()
+        };
+        for mark in ["", "\u{feff}"] {
+            let utf8 = format!("{mark}{text}").into_bytes();
+            for bytes in [utf8, utf16(mark, u16::to_le_bytes), utf16(mark, u16::to_be_bytes)] {
+                assert_eq!(decode(bytes).unwrap(), text);
+            }
+        }
+        assert_eq!(decode(b"a\n\xe9\n".to_vec()).unwrap_err().to_string(), "it is not UTF-8 text (line 2)");
+        assert!(decode(b"\xff\xfea\0b".to_vec()).is_err());
+    }
+
+    #[test]
+    fn the_limit_applies_to_files_and_endless_streams() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(1024).unwrap();
+        assert_eq!(read(file.path(), 1024).unwrap().len(), 1024);
+        for path in [file.path(), Path::new("/dev/zero")] {
+            assert_eq!(read(path, 1023).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+        }
+    }
+
+    #[test]
+    fn a_named_pipe_needs_a_writer() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("pipe");
+        mkfifoat(CWD, &path, Mode::RUSR | Mode::WUSR).unwrap();
+        assert_eq!(read(&path, 10).unwrap_err().kind(), io::ErrorKind::TimedOut);
+        let mut writer = File::options().read(true).write(true).open(&path).unwrap();
+        // The writer is silent for longer than the timeout.
+        let reader = open(&path).unwrap();
+        io::Write::write_all(&mut writer, b"late").unwrap();
+        drop(writer);
+        assert_eq!(read_from(reader, 10).unwrap(), b"late");
+    }
+}

@@ -1,0 +1,103 @@
+//! Finds keys that are valid but have no effect where they stand.
+//!
+//! Earlier releases accepted such files, so commands warn about these keys. The equivalent flags are errors.
+
+use crate::{
+    ClusterSpec, MachineFile, Recipe,
+    cluster::{Backend, BackendChoice, Nodes},
+    machine::RngWord,
+    recipe::RecipeKind,
+};
+use std::fmt;
+
+/// A key without effect. Displayed as `KEY has no effect: REASON`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnusedKey {
+    /// The key's path, such as `files[2].mode`.
+    pub key: String,
+    /// A lowercase fragment.
+    pub reason: &'static str,
+}
+
+impl fmt::Display for UnusedKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} has no effect: {}", self.key, self.reason)
+    }
+}
+
+#[derive(Default)]
+struct Found(Vec<UnusedKey>);
+
+impl Found {
+    fn when(&mut self, is_unused: bool, key: impl fmt::Display, reason: &'static str) {
+        if is_unused {
+            self.0.push(UnusedKey { key: key.to_string(), reason });
+        }
+    }
+}
+
+impl Recipe {
+    /// The keys that have no effect in this recipe.
+    pub fn unused_keys(&self) -> Vec<UnusedKey> {
+        let mut found = Found::default();
+        if let Some(kernel) = &self.kernel {
+            let is_unused = kernel.modules_path.is_some() && kernel.path.is_none();
+            found.when(is_unused, "kernel.modules_path", "it applies only with `kernel.path`");
+        }
+        for (i, file) in self.files.iter().enumerate() {
+            let is_unused = file.optional && file.source.is_none();
+            found.when(is_unused, format_args!("files[{i}].optional"), "it applies only with `source`");
+            let is_unused = file.mode.is_some() && file.symlink.is_some();
+            found.when(is_unused, format_args!("files[{i}].mode"), "a symbolic link has no mode");
+        }
+        let system = &self.system;
+        for (key, is_absent) in [
+            ("sysctl", system.sysctl.is_empty()),
+            ("onboot", system.onboot.is_empty()),
+            ("services", system.services.is_empty()),
+            ("disks", system.disks.is_empty()),
+            ("engine", system.engine.is_none()),
+        ] {
+            let reason = "an instance image boots its own init system, not stead-node";
+            found.when(self.kind == RecipeKind::Instance && !is_absent, key, reason);
+        }
+        found.0
+    }
+}
+
+impl ClusterSpec {
+    /// The keys that have no effect in this cluster file.
+    pub fn unused_keys(&self) -> Vec<UnusedKey> {
+        let mut found = Found::default();
+        for (name, role) in &self.roles {
+            let is_unused = role.first.is_some() && matches!(self.nodes, Nodes::List(_));
+            let reason = "a list of nodes is numbered in its own order";
+            found.when(is_unused, format_args!("roles.{name}.first"), reason);
+        }
+        for (i, network) in self.networks.iter().enumerate() {
+            let reason = "with `host: 0` this host has no address on the network";
+            found.when(network.nat && network.host == Some(0), format_args!("networks[{i}].nat"), reason);
+        }
+        found.0
+    }
+}
+
+impl MachineFile {
+    /// The keys that have no effect on this machine. A `detached` machine always has a file that keeps its changes.
+    pub fn unused_keys(&self, detached: bool) -> Vec<UnusedKey> {
+        let mut found = Found::default();
+        let backend = self.backend.or(Backend::Qemu);
+        let shares_kernel = matches!(self.backend, BackendChoice::Fixed(backend) if !backend.has_kernel());
+        found.when(shares_kernel && self.cmdline.is_some(), "cmdline", "this backend uses the host's kernel");
+        let is_unused = self.keep_size.is_some() && self.keep.is_none() && !detached;
+        found.when(is_unused, "keep_size", "changes stay in memory without --keep or --detach");
+        let nics = self.nics();
+        let is_unused = shares_kernel && self.metadata.is_some() && nics.is_empty();
+        found.when(is_unused, "metadata", "this backend serves it over a NIC, and the machine has none");
+        let is_unused = self.metadata.is_none() && nics.iter().any(|nic| nic.has_metadata);
+        found.when(is_unused, "nics", "/allow-mmds requires `metadata`");
+        let has_burst = matches!(self.rng, Some(RngWord::Limited(rate)) if rate.burst > 0);
+        found.when(backend == Backend::Qemu && has_burst, "rng", "QEMU does not support a burst after `+`");
+        found.0
+    }
+}

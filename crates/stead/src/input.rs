@@ -1,0 +1,59 @@
+//! Reads the files that are named on the command line; `-` is standard input.
+//!
+//! Owns their size limits (docs/limits.md) and makes every failure bad input. Does not own the formats.
+
+use crate::{
+    cli::App,
+    error::{Doing, Result},
+};
+use serde::de::DeserializeOwned;
+use std::path::Path;
+use stead_files::input;
+use stead_model::{ClusterSpec, text::MAX_TEXT_BYTES};
+
+/// Limit on fleet snapshots, bootstrap scripts and the specs of supervisors, in bytes.
+pub const MAX_LARGE_BYTES: u64 = 128 << 20;
+
+/// Reads a file of at most `limit` bytes.
+pub fn read_bytes(app: &App, path: &Path, limit: u64) -> Result<Vec<u8>> {
+    let read = match path == Path::new("-") {
+        true => input::read_from(std::io::stdin().lock(), limit),
+        false => input::read(&app.context.absolute(path), limit),
+    };
+    read.named_by_user(cannot_read(path))
+}
+
+/// Reads a text file of at most `limit` bytes. Returns the name that errors call it by, and the text.
+pub fn read_text_within(app: &App, path: &Path, limit: u64) -> Result<(String, String)> {
+    let text = input::decode(read_bytes(app, path, limit)?).named_by_user(cannot_read(path))?;
+    Ok((path.display().to_string(), text))
+}
+
+/// As [`read_text_within`], with the limit for configuration files.
+pub fn read_text(app: &App, path: &Path) -> Result<(String, String)> {
+    read_text_within(app, path, MAX_TEXT_BYTES as u64)
+}
+
+/// Reads a spec that another `stead` wrote.
+pub fn read_spec<T: DeserializeOwned>(app: &App, path: &Path) -> Result<T> {
+    let (name, text) = read_text_within(app, path, MAX_LARGE_BYTES)?;
+    serde_json::from_str(&text).named_by_user(format!("cannot understand {name}"))
+}
+
+/// Parses the cluster file that [`read_text`] returned, expands `~` in its paths, and warns about keys without effect.
+pub fn cluster_file(app: &App, name: &str, text: &str) -> Result<ClusterSpec> {
+    let mut spec = ClusterSpec::from_yaml(name, text)?;
+    let file = app.context.absolute(Path::new(name));
+    if let Some(home) = app.context.tilde(file.parent().unwrap_or(&file)) {
+        home.cluster(&mut spec);
+    }
+    spec.unused_keys().iter().for_each(|key| app.output.note(format_args!("warning: {name}: {key}")));
+    Ok(spec)
+}
+
+fn cannot_read(path: &Path) -> String {
+    match path == Path::new("-") {
+        true => "cannot read standard input".to_owned(),
+        false => format!("cannot read {}", path.display()),
+    }
+}
