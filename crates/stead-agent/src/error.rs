@@ -54,9 +54,37 @@ pub enum ClientError {
         /// The node's message, perhaps with a hint.
         body: ErrorBody,
     },
-    /// The node's agent speaks another version of the protocol.
+    /// The node's agent is from an older release that lacks the route.
+    #[error("cannot {operation} on {node}: its image was built by an older Stead that does not support this")]
+    Unsupported {
+        /// The requested operation.
+        operation: &'static str,
+        /// The node.
+        node: NodeName,
+    },
+    /// The client refused a request, because an older agent would carry it out without the check that protects instances.
+    #[error("cannot {operation} on {node}: {why}")]
+    WouldLoseData {
+        /// The requested operation.
+        operation: &'static str,
+        /// The node.
+        node: NodeName,
+        /// The instances at risk.
+        why: String,
+    },
+    /// A command that the client ran on the node failed.
+    #[error("cannot {operation} on {node}: {why}")]
+    Command {
+        /// The requested operation.
+        operation: &'static str,
+        /// The node.
+        node: NodeName,
+        /// The command's error output.
+        why: String,
+    },
+    /// The node's agent only speaks a newer version of the protocol, and has refused the request.
     #[error(
-        "cannot {operation} on {node}: its agent speaks protocol {theirs} and this stead protocol {ours}"
+        "cannot {operation} on {node}: its agent is from a newer Stead (protocol {theirs}, this release speaks up to {ours}): upgrade Stead"
     )]
     Version {
         /// What was asked.
@@ -109,7 +137,7 @@ impl ClientError {
     pub fn is_unreachable(&self) -> bool {
         matches!(self, Self::Unreachable { .. })
     }
-    /// Whether the node's agent speaks another version of the protocol: trying again does not help.
+    /// Whether the node's agent speaks only a newer version of the protocol: trying again does not help.
     pub fn is_version(&self) -> bool {
         matches!(self, Self::Version { .. })
     }
@@ -130,12 +158,12 @@ impl Failure for ClientError {
             Self::TooLong { .. } => {
                 Some("pass long data on standard input, or copy it with `stead cp` first".into())
             }
-            Self::Version { theirs, ours, .. } if theirs < ours => Some(
-                "rebuild the node's image with this stead (`stead image build`), then restart the node with `stead up`"
+            Self::Unsupported { .. } => Some(
+                "rebuild the node's image with `stead image build RECIPE`, then run `stead up FILE` to restart the node with it"
                     .into(),
             ),
             Self::Version { .. } => {
-                Some("use the stead that built the node's image, or a newer one".into())
+                Some("use the release that built the node's image, or a newer one".into())
             }
             _ => None,
         }

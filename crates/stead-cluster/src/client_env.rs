@@ -11,11 +11,14 @@ use std::{
     path::{Component, Path, PathBuf},
     time::Duration,
 };
+use stead_agent::ClientError;
 use stead_incus::{Client, Dialect, Endpoint, Identity, quorum, tls};
 use stead_machine::network::HostNetworkSpec;
 use stead_model::{
     ClusterName, EngineFacts, NodeName,
-    agent::{Access, AccessFile, AccessRequest, CLIENT_CERTIFICATE, CLIENT_KEY, EngineState},
+    agent::{
+        Access, AccessFile, AccessRequest, CLIENT_CERTIFICATE, CLIENT_KEY, EngineState, TrustTokenRequest,
+    },
     cluster::Kubernetes,
     text,
 };
@@ -70,10 +73,72 @@ async fn way(host: &Host, cluster: &ClusterName, record: &Record) -> Result<Way,
         certificate_pem: operator.certificate_pem.clone(),
     };
     // The first request that needs the engine's database.
-    let access = quorum::by_majority(async || probe(record, &netns, &agent).await, agent.access(&request))
+    let access = request_access(&agent, &request, &operator);
+    let access = quorum::by_majority(async || probe(record, &netns, &agent).await, access)
         .await
         .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })??;
     Ok(Way { access, operator, address, node, agent })
+}
+
+/// Makes the engine trust the operator. An agent of protocol 1 has no route for that, so the operator then adds its own
+/// certificate with a trust token.
+async fn request_access(
+    agent: &stead_agent::Client,
+    request: &AccessRequest,
+    operator: &stead_agent::Identity,
+) -> Result<Access, ClusterError> {
+    match agent.access(request).await {
+        Err(ClientError::Unsupported { .. }) => {}
+        access => return Ok(access?),
+    }
+    let cluster = &request.cluster;
+    let (client, certificate) = connect(cluster, agent, request.address, operator).await?;
+    if client.server_info().await.map_err(engine_error(cluster, "reach the engine"))?.auth != "trusted" {
+        let token = agent.trust_token(&TrustTokenRequest { client: request.client.clone() }).await?;
+        let added = client.add_own_certificate(&request.client, &token.token).await;
+        added.map_err(engine_error(cluster, "add the client certificate"))?;
+    }
+    Ok(Access::with_remote(client.dialect().facts(), request, &certificate))
+}
+
+/// A client of the Incus or LXD that is published at `address`, and the engine's certificate as the agent reports it.
+async fn connect(
+    cluster: &ClusterName,
+    agent: &stead_agent::Client,
+    address: SocketAddr,
+    operator: &stead_agent::Identity,
+) -> Result<(Client, String), ClusterError> {
+    let status = agent.engine().await?;
+    let dialect = Dialect::of(status.kind).ok_or_else(|| {
+        ClusterError::Refused(format!(
+            "cluster {cluster} runs {}, which is neither Incus nor LXD",
+            status.kind
+        ))
+    })?;
+    let certificate = status.certificate.ok_or_else(|| {
+        ClusterError::NotUp(
+            format!("the engine on {} does not answer yet ({:?})", agent.node(), status.state).to_lowercase(),
+        )
+    })?;
+    let der =
+        tls::certificate_from_pem(&certificate).map_err(engine_error(cluster, "read the certificate"))?;
+    let identity =
+        Identity { certificate_pem: operator.certificate_pem.clone(), key_pem: operator.key_pem.clone() };
+    let endpoint = Endpoint::Https {
+        address: address.to_string(),
+        fingerprint: tls::fingerprint(&der),
+        identity: Some(identity),
+    };
+    let client = Client::new(dialect, endpoint)
+        .map_err(engine_error(cluster, "prepare a connection to the engine"))?;
+    Ok((client, certificate))
+}
+
+fn engine_error(
+    cluster: &ClusterName,
+    action: &'static str,
+) -> impl FnOnce(stead_incus::Error) -> ClusterError {
+    move |e| ClusterError::Engine { action, cluster: cluster.clone(), source: Box::new(e) }
 }
 
 /// Where the engine answers on this host: where the cluster file publishes this port of any member, else the first
@@ -195,34 +260,8 @@ pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, Clu
 /// The cluster has no engine with that API, is not up, or its engine does not answer.
 pub async fn engine_client(host: &Host, cluster: &ClusterName) -> Result<Client, ClusterError> {
     let record = Record::require(&host.layout(cluster))?;
-    let Way { operator, address, node, agent, .. } = way(host, cluster, &record).await?;
-    let dialect = Dialect::of(record.engine).ok_or_else(|| {
-        ClusterError::Refused(format!(
-            "cluster {cluster} runs {}, which is neither Incus nor LXD",
-            record.engine
-        ))
-    })?;
-    let engine_error = |action: &'static str| {
-        let cluster = cluster.clone();
-        move |e: stead_incus::Error| ClusterError::Engine { action, cluster, source: Box::new(e) }
-    };
-    let status = agent.engine().await?;
-    let certificate = status.certificate.ok_or_else(|| {
-        ClusterError::NotUp(
-            format!("the engine on {node} does not answer yet ({:?})", status.state).to_lowercase(),
-        )
-    })?;
-    let der = tls::certificate_from_pem(&certificate).map_err(engine_error("read the certificate"))?;
-    let identity = Identity { certificate_pem: operator.certificate_pem, key_pem: operator.key_pem };
-    Client::new(
-        dialect,
-        Endpoint::Https {
-            address: address.to_string(),
-            fingerprint: tls::fingerprint(&der),
-            identity: Some(identity),
-        },
-    )
-    .map_err(engine_error("prepare a connection to the engine"))
+    let Way { operator, address, agent, .. } = way(host, cluster, &record).await?;
+    Ok(connect(cluster, &agent, address, &operator).await?.0)
 }
 
 /// Makes the engine trust the operator's certificate and writes the stock client's files.

@@ -12,6 +12,7 @@
 //! | `POST /v1/engine/join-token` | [`JoinTokenRequest`] | [`Token`] |
 //! | `POST /v1/engine/join` | [`JoinRequest`] | [`EngineStatus`] once joined |
 //! | `POST /v1/engine/access` | [`AccessRequest`] | [`Access`]: what the engine's stock client needs |
+//! | `POST /v1/engine/trust-token` | [`TrustTokenRequest`] | [`Token`] |
 //! | `POST /v1/engine/remove` | [`RemoveMemberRequest`] | 204: evacuated (unless forced) and removed |
 //! | `POST /v1/engine/restore` | [`RestoreMemberRequest`] | 204: no longer evacuated; one that is not there is fine |
 //! | `POST /v1/engine/backup` | | 204: the cluster can be made again from the directory [`BACKUP`] in the engine's own |
@@ -23,6 +24,7 @@
 //! Errors are any 4xx/5xx with an [`ErrorBody`].
 
 use crate::{
+    EngineFacts,
     cluster::EngineKind,
     names::{ClusterName, NodeName},
 };
@@ -328,6 +330,13 @@ pub struct AccessRequest {
     pub certificate_pem: String,
 }
 
+/// Requests a one-time token with which a client can add its own certificate to the trust store of Incus or LXD.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrustTokenRequest {
+    /// Name of the client in the engine's trust store.
+    pub client: String,
+}
+
 /// Name of the file with the client's own certificate, beside those of an [`Access`].
 pub const CLIENT_CERTIFICATE: &str = "client.crt";
 /// Name of the file with the client's own key.
@@ -340,6 +349,34 @@ pub struct Access {
     pub environment: BTreeMap<String, String>,
     /// Files in the client's directory.
     pub files: Vec<AccessFile>,
+}
+
+impl Access {
+    /// The configuration of `incus` or `lxc`, with the cluster as its only remote. `certificate` is the engine's, in PEM.
+    pub fn with_remote(engine: &EngineFacts, request: &AccessRequest, certificate: &str) -> Self {
+        let name = request.cluster.as_str();
+        let config = serde_json::json!({
+            "default-remote": name,
+            "remotes": { name: {
+                "addr": format!("https://{}", request.address),
+                "auth_type": "tls",
+                "project": "default",
+                "protocol": engine.kind,
+                "public": false,
+            } },
+            "aliases": {},
+        });
+        let file = |name: String, text: String| AccessFile { name, mode: 0o600, bytes: text.into_bytes() };
+        let directory = request.directory.to_string_lossy().into_owned();
+        Self {
+            environment: BTreeMap::from([(engine.client_variable.to_owned(), directory)]),
+            files: vec![
+                file(format!("servercerts/{name}.crt"), certificate.to_owned()),
+                // JSON is YAML; the clients rewrite the file in their own style when they change it.
+                file("config.yml".to_owned(), format!("{config:#}\n")),
+            ],
+        }
+    }
 }
 
 /// One file of an [`Access`]. Its content may be a secret: `Debug` does not show it.

@@ -3,6 +3,7 @@
 //! Owns the requests and, in [`transport`], their connections. Does not own routes into the node's network: a [`Dial`]
 //! makes the connection.
 
+mod protocol1;
 mod transport;
 
 use crate::{
@@ -36,6 +37,7 @@ use stead_model::{
     agent::{
         Access, AccessRequest, EngineStatus, ExecRequest, InstanceStatus, JoinRequest, JoinTokenRequest,
         NodeStatus, RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest, Token,
+        TrustTokenRequest,
     },
 };
 use tokio::{
@@ -363,6 +365,12 @@ impl Client {
     /// # Errors
     /// As for every request; 502 when the engine refuses, as for all engine actions.
     pub async fn join_token(&self, request: &JoinTokenRequest) -> Result<Token, ClientError> {
+        if request.replaces && self.speaks_v1("make a join token").await? {
+            return self.replace_member_v1(request).await;
+        }
+        self.request_join_token(request).await
+    }
+    async fn request_join_token(&self, request: &JoinTokenRequest) -> Result<Token, ClientError> {
         self.post("make a join token", "/v1/engine/join-token", request, self.timeouts.engine).await
     }
     /// Makes the node join a cluster; returns once it is a member.
@@ -375,15 +383,25 @@ impl Client {
     /// What the engine's own client needs. The engine then trusts the client's certificate.
     ///
     /// # Errors
-    /// As [`Self::join_token`].
+    /// As [`Self::join_token`]; [`ClientError::Unsupported`] for an agent of protocol 1, which has [`Self::trust_token`].
     pub async fn access(&self, request: &AccessRequest) -> Result<Access, ClientError> {
         self.post("get access to the engine", "/v1/engine/access", request, self.timeouts.engine).await
+    }
+    /// A one-time token with which a client can add its own certificate to the trust store of Incus or LXD.
+    ///
+    /// # Errors
+    /// As [`Self::join_token`].
+    pub async fn trust_token(&self, request: &TrustTokenRequest) -> Result<Token, ClientError> {
+        self.post("make a trust token", "/v1/engine/trust-token", request, self.timeouts.engine).await
     }
     /// Removes another member from the engine's cluster.
     ///
     /// # Errors
     /// As [`Self::join_token`].
     pub async fn remove_member(&self, request: &RemoveMemberRequest) -> Result<(), ClientError> {
+        if self.speaks_v1("remove a member").await? {
+            return self.remove_member_v1(request).await;
+        }
         self.post_empty("remove a member", "/v1/engine/remove", request, self.timeouts.engine).await
     }
     /// Restores a member whose removal began and did not finish.

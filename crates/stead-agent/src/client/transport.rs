@@ -1,7 +1,7 @@
 //! Connections of the client: time limits, idle connections, and the classes of failures. Quick requests reuse idle
 //! connections; a request that streams or changes something gets a connection of its own.
 
-use super::{Chunks, Client, Inner};
+use super::{Chunks, Client, Inner, protocol1};
 use crate::error::{ClientError, find};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited, combinators::UnsyncBoxBody};
@@ -96,6 +96,14 @@ impl Client {
         Ok(Chunks { operation, client: self.clone(), body: answer.into_body() })
     }
 
+    /// Whether the agent speaks protocol 1. The answer is not cached, because the node may boot another image.
+    pub(super) async fn speaks_v1(&self, operation: &'static str) -> Result<bool, ClientError> {
+        let request = self.build(operation, Request::get("/v1/status"), empty())?;
+        let mut sender = self.connect(operation).await?;
+        let answer = self.answer(operation, &mut sender, request, self.timeouts.request).await?;
+        Ok(protocol_of(answer.headers()) == FIRST_PROTOCOL)
+    }
+
     fn take_idle(&self) -> Option<Sender> {
         let mut idle = self.inner.idle.lock().unwrap_or_else(PoisonError::into_inner);
         while let Some(sender) = idle.pop() {
@@ -152,10 +160,11 @@ impl Client {
     ) -> Result<T, ClientError> {
         let whole = async {
             let answer = self.exchange(operation, sender, request).await?;
+            let version = protocol_of(answer.headers());
             let bytes = self.collect(operation, answer.into_body()).await?;
             // Once it is ready, the connection's task has also seen the end of the answer.
             let _ = sender.ready().await;
-            serde_json::from_slice(&bytes).map_err(|error| self.protocol(operation, error))
+            decode(version, &bytes).map_err(|error| self.protocol(operation, error))
         };
         timeout(limit, whole)
             .await
@@ -186,15 +195,15 @@ impl Client {
         self.check(operation, answer).await
     }
 
-    /// Turns an answer with an error status, or of another protocol version, into an error.
+    /// Turns an answer with an error status, or of a newer protocol version, into an error.
     pub(super) async fn check(
         &self,
         operation: &'static str,
         answer: Response<Incoming>,
     ) -> Result<Response<Incoming>, ClientError> {
-        // Checked first, because another version's body may have any form.
+        // Checked first, because a newer version's body may have any form.
         let theirs = protocol_of(answer.headers());
-        if theirs != PROTOCOL {
+        if theirs > PROTOCOL {
             let node = self.node().clone();
             return Err(ClientError::Version { operation, node, theirs, ours: PROTOCOL });
         }
@@ -205,6 +214,9 @@ impl Client {
         let bytes = self.collect(operation, answer.into_body()).await?;
         let body = serde_json::from_slice(&bytes)
             .unwrap_or_else(|_| ErrorBody { error: format!("status {code}"), hint: None });
+        if theirs < PROTOCOL && code == StatusCode::NOT_FOUND && body.error == protocol1::NO_ROUTE {
+            return Err(ClientError::Unsupported { operation, node: self.node().clone() });
+        }
         Err(ClientError::Status { operation, node: self.node().clone(), code: code.as_u16(), body })
     }
 
@@ -287,6 +299,16 @@ impl Client {
 fn protocol_of(headers: &http::HeaderMap) -> u32 {
     let said = headers.get(PROTOCOL_HEADER).and_then(|v| v.to_str().ok());
     said.and_then(|v| v.parse().ok()).unwrap_or(FIRST_PROTOCOL)
+}
+
+/// Parses a JSON answer of this protocol version.
+fn decode<T: DeserializeOwned>(version: u32, json: &[u8]) -> serde_json::Result<T> {
+    if version > FIRST_PROTOCOL {
+        return serde_json::from_slice(json);
+    }
+    let mut answer = serde_json::from_slice(json)?;
+    protocol1::complete_status(&mut answer);
+    serde_json::from_value(answer)
 }
 
 fn prepare(tcp: &TcpStream, closing: Closing) -> io::Result<()> {

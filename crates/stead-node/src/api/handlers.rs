@@ -15,8 +15,8 @@ use hyper::{Request, Response, StatusCode, body::Body as _, body::Incoming, head
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use stead_model::agent::{
-    AccessRequest, JoinRequest, JoinTokenRequest, NodeStatus, PROTOCOL, PROTOCOL_HEADER, RemoveMemberRequest,
-    ResetRequest, RestoreMemberRequest, StopRequest,
+    AccessRequest, FIRST_PROTOCOL, JoinRequest, JoinTokenRequest, NodeStatus, PROTOCOL, PROTOCOL_HEADER,
+    RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest,
 };
 use tokio::{sync::Semaphore, time::timeout};
 
@@ -57,8 +57,10 @@ impl Api {
     pub async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
         self.handle.be_reached();
         let target = request.uri().path_and_query().map_or("/", |t| t.as_str());
+        let negotiated = negotiate(&request);
+        let version = *negotiated.as_ref().unwrap_or(&PROTOCOL);
         let answer = match route(request.method().as_str(), target) {
-            _ if let Some(refusal) = other_protocol(&request) => Err(refusal),
+            _ if let Err(refusal) = negotiated => Err(refusal),
             Ok(route) => self.fulfil(route, request).await,
             Err(error) => {
                 let mut refusal = match &error {
@@ -75,7 +77,7 @@ impl Api {
             }
         };
         let mut response = answer.unwrap_or_else(Refusal::into_response);
-        response.headers_mut().insert(PROTOCOL_HEADER, header::HeaderValue::from(PROTOCOL));
+        response.headers_mut().insert(PROTOCOL_HEADER, header::HeaderValue::from(version));
         response
     }
 
@@ -219,14 +221,17 @@ impl Api {
     }
 }
 
-/// The refusal of a request of another protocol version. A request without the header was made by hand and is accepted.
-fn other_protocol(request: &Request<Incoming>) -> Option<Refusal> {
-    let theirs = request.headers().get(PROTOCOL_HEADER)?.to_str().unwrap_or("?");
-    if theirs.parse() == Ok(PROTOCOL) {
-        return None;
-    }
-    let why = format!("this agent speaks protocol version {PROTOCOL}, the request has version {theirs}");
-    Some(Refusal::new(StatusCode::BAD_REQUEST, why).hint("use the stead that built this node's image"))
+/// The protocol version of the answer: the request's, if this agent supports it. Clients of protocol 1 send no header, and
+/// can read answers of the current version.
+fn negotiate(request: &Request<Incoming>) -> Result<u32, Refusal> {
+    let Some(header) = request.headers().get(PROTOCOL_HEADER) else { return Ok(PROTOCOL) };
+    let theirs = header.to_str().unwrap_or("?");
+    theirs.parse().ok().filter(|version| (FIRST_PROTOCOL..=PROTOCOL).contains(version)).ok_or_else(|| {
+        let why = format!(
+            "this agent speaks protocol versions {FIRST_PROTOCOL} to {PROTOCOL}, the request has version {theirs}"
+        );
+        Refusal::new(StatusCode::BAD_REQUEST, why).hint("rebuild this node's image with a newer Stead")
+    })
 }
 
 /// Reads a JSON request, bounded in size and time.

@@ -1,101 +1,159 @@
 //! Agents and clients of other versions of the protocol.
 
 use super::{ca, client, name, node};
-use stead_agent::{ClientError, pki::OffsetDateTime, tls};
+use bytes::BytesMut;
+use std::sync::{Arc, Mutex};
+use stead_agent::{
+    ClientError,
+    frame::{self, Frame},
+    pki::OffsetDateTime,
+    tls,
+};
 use stead_model::{
     Failure,
-    agent::{PROTOCOL, PROTOCOL_HEADER},
+    agent::{EventKind, ExecExit, JoinTokenRequest, PROTOCOL, PROTOCOL_HEADER, RemoveMemberRequest},
 };
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpListener,
 };
 use tokio_rustls::TlsAcceptor;
 
-/// An agent of another version: real TLS with the cluster's certificates, and this answer to every request.
-async fn agent_that_answers(answer: String) -> stead_agent::Client {
+/// The requests that a scripted agent has received, each as its path followed by its body.
+type Received = Arc<Mutex<Vec<String>>>;
+
+/// An agent of another version, with real TLS. It gives these answers in order, and closes the connection after each.
+async fn scripted_agent(answers: Vec<Vec<u8>>) -> (stead_agent::Client, Received) {
     let (ca, now) = (ca(), OffsetDateTime::now_utc());
     let identity = ca.issue_node(&name("n1"), &[], now).unwrap();
     let acceptor = TlsAcceptor::from(tls::server_config(&identity).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
+    let received = Received::default();
+    let log = Arc::clone(&received);
     tokio::spawn(async move {
-        while let Ok((tcp, _)) = listener.accept().await {
-            let Ok(mut stream) = acceptor.accept(tcp).await else { continue };
-            let mut request = [0; 4096];
-            let _ = stream.read(&mut request).await;
-            let _ = stream.write_all(answer.as_bytes()).await;
-            let _ = stream.shutdown().await;
+        for answer in answers {
+            let (tcp, _) = listener.accept().await.unwrap();
+            let mut stream = BufReader::new(acceptor.accept(tcp).await.unwrap());
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                assert!(stream.read_line(&mut head).await.unwrap() > 0);
+            }
+            let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+            let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
+            stream.read_exact(&mut body).await.unwrap();
+            let path = head.split(' ').nth(1).unwrap();
+            log.lock().unwrap().push(format!("{path}{}", String::from_utf8(body).unwrap()));
+            stream.write_all(&answer).await.unwrap();
+            stream.flush().await.unwrap();
+            // Closing with unread exec frames would reset the connection.
+            tokio::spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
         }
     });
-    client(&ca.issue_client("test", now).unwrap(), address)
+    (client(&ca.issue_client("test", now).unwrap(), address), received)
 }
 
-fn http(status: &str, headers: &str, body: &str) -> String {
+fn http(status: &str, headers: &str, body: &str) -> Vec<u8> {
     let length = body.len();
     format!("HTTP/1.1 {status}\r\ncontent-length: {length}\r\nconnection: close\r\n{headers}\r\n{body}")
+        .into()
 }
 
 /// A status from before agents sent their protocol version.
 const FIRST_STATUS: &str = r#"{"name":"n1","cluster":"demo","phase":"running","boot_id":"b","uptime_ms":1,"timeline":[{"at_ms":0,
     "event":"init began"}],"services":[],"disks":[],"warnings":[],"addresses":[],"kernel":"6","agent_rss_bytes":1,"version":"0.1.0"}"#;
 
-fn version(error: ClientError) -> (u32, String, String) {
-    let text = error.to_string();
-    let hint = error.hint().unwrap();
-    match error {
-        ClientError::Version { node, theirs, ours, .. } => {
-            assert_eq!((node.as_str(), ours), ("n1", PROTOCOL));
-            (theirs, text, hint)
-        }
-        other => panic!("not a version error: {other:?}"),
+fn ok(body: &str) -> Vec<u8> {
+    http("200 OK", "", body)
+}
+
+#[tokio::test]
+async fn the_status_of_a_protocol_1_agent_is_translated() {
+    let (agent, _) = scripted_agent(vec![ok(FIRST_STATUS)]).await;
+    assert_eq!(agent.status().await.unwrap().timeline[0].kind, EventKind::Boot);
+}
+
+#[tokio::test]
+async fn a_route_that_a_protocol_1_agent_lacks_is_reported_as_unsupported() {
+    let missing = |why: &str| http("404 Not Found", "", &format!(r#"{{"error":"{why}"}}"#));
+    let (agent, _) = scripted_agent(vec![missing("no such path in the agent API"), missing("no file")]).await;
+    let error = agent.back_up().await.unwrap_err();
+    assert!(matches!(error, ClientError::Unsupported { .. }), "{error:?}");
+    assert!(error.hint().unwrap().contains("rebuild the node's image"));
+    assert_eq!(super::code(&agent.get_files_stream("/x").await.unwrap_err()), 404);
+}
+
+/// Asks a protocol 1 agent, whose engine's database has these rows, to remove n2. Returns the removals that it received.
+async fn remove(rows: &str, force: bool, stays: bool) -> (Result<(), ClientError>, Vec<String>) {
+    let mut exec = BytesMut::from(
+        "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: stead-exec\r\n\r\n",
+    );
+    for frame in [Frame::Stdout(rows.to_owned().into()), Frame::Exit(ExecExit { code: 0, error: None })] {
+        frame::encode(&frame, &mut exec).unwrap();
     }
+    let engine = ok(r#"{"kind":"incus","state":"online"}"#);
+    let (agent, received) = scripted_agent(vec![ok(FIRST_STATUS), engine, exec.to_vec(), ok("")]).await;
+    let request = RemoveMemberRequest { member: name("n2"), address: None, force, if_unused: true, stays };
+    let result = agent.remove_member(&request).await;
+    let received = received.lock().unwrap();
+    (result, received.iter().filter_map(|r| r.strip_prefix("/v1/engine/remove")).map(str::to_owned).collect())
 }
 
 #[tokio::test]
-async fn an_older_agent_is_named_with_both_versions_and_the_remedy() {
-    for answer in [
-        http("200 OK", "", FIRST_STATUS),
-        http("404 Not Found", "", r#"{"error":"no such path in the agent API"}"#),
-        http("200 OK", &format!("{PROTOCOL_HEADER}: 1\r\n"), "{}"),
-    ] {
-        let agent = agent_that_answers(answer).await;
-        let (theirs, text, hint) = version(agent.status().await.unwrap_err());
-        assert_eq!(theirs, 1);
-        assert!(text.contains("on n1: its agent speaks protocol 1"), "{text}");
-        assert!(text.ends_with(&format!("this stead protocol {PROTOCOL}")), "{text}");
-        assert!(hint.contains("rebuild the node's image"), "{hint}");
-        // Likewise for requests that change something, and for streams.
-        version(agent.engine().await.unwrap_err());
-        version(agent.logs(None, None, false).await.unwrap_err());
-        let command = serde_json::from_str(r#"{"command":["true"]}"#).unwrap();
-        version(agent.exec(&command).await.unwrap_err());
-    }
+async fn options_that_a_protocol_1_agent_ignores_still_protect_instances() {
+    let used = "| member:renamed |\n| persistent:web |";
+    let (result, sent) = remove(used, true, false).await;
+    assert!(
+        matches!(result, Err(ClientError::WouldLoseData { .. })) && sent.is_empty(),
+        "{result:?} {sent:?}"
+    );
+    let (result, sent) = remove(used, false, true).await;
+    assert!(result.is_ok() && sent.is_empty(), "{result:?} {sent:?}");
+    let (result, sent) = remove(used, false, false).await;
+    result.unwrap();
+    assert_eq!(sent, [r#"{"member":"renamed","force":false}"#]);
 }
 
 #[tokio::test]
-async fn a_newer_agent_is_distinguished_from_an_older_one() {
-    let newer = PROTOCOL + 1;
-    let agent = agent_that_answers(http("200 OK", &format!("{PROTOCOL_HEADER}: {newer}\r\n"), "{}")).await;
-    let (theirs, _, hint) = version(agent.status().await.unwrap_err());
-    assert_eq!(theirs, newer);
-    assert!(hint.contains("or a newer one"), "{hint}");
+async fn a_protocol_1_agent_replaces_a_lost_member_but_not_a_running_one() {
+    let refusal = |why: &str| http("502 Bad Gateway", "", &format!(r#"{{"error":"n2 is a member {why}"}}"#));
+    let request =
+        JoinTokenRequest { member: name("n2"), address: None, control_plane: false, replaces: true };
+    let lost = refusal("that does not answer and still holds instance web: remove it first");
+    let (agent, received) =
+        scripted_agent(vec![ok(FIRST_STATUS), lost, ok(""), ok(r#"{"token":"t"}"#)]).await;
+    assert_eq!(agent.join_token(&request).await.unwrap().token, "t");
+    assert_eq!(received.lock().unwrap()[2], r#"/v1/engine/remove{"member":"n2","force":true}"#);
+
+    let running = refusal("already and answers with the cluster's certificate");
+    let (agent, received) = scripted_agent(vec![ok(FIRST_STATUS), running, ok("")]).await;
+    assert_eq!(super::code(&agent.join_token(&request).await.unwrap_err()), 502);
+    assert_eq!(received.lock().unwrap().len(), 2);
 }
 
 #[tokio::test]
-async fn every_answer_names_the_protocol_and_other_ones_are_refused() {
+async fn a_newer_agent_asks_for_an_upgrade() {
+    let newer = http("400 Bad Request", &format!("{PROTOCOL_HEADER}: {}\r\n", PROTOCOL + 1), "{}");
+    let error = scripted_agent(vec![newer]).await.0.status().await.unwrap_err();
+    assert!(error.is_version() && error.to_string().ends_with("upgrade Stead"), "{error}");
+}
+
+#[tokio::test]
+async fn the_agent_answers_in_the_version_of_the_request_and_refuses_unknown_versions() {
     let node = node().await;
-    for (line, header, want) in [
-        ("GET /v1/status", String::new(), 200),
-        ("GET /v1/status", format!("{PROTOCOL_HEADER}: {PROTOCOL}\r\n"), 200),
-        ("GET /v1/nosuch", format!("{PROTOCOL_HEADER}: {PROTOCOL}\r\n"), 404),
-        ("GET /v1/status", format!("{PROTOCOL_HEADER}: {}\r\n", PROTOCOL + 1), 400),
-        ("GET /v1/status", format!("{PROTOCOL_HEADER}: 1\r\n"), 400),
-        ("GET /v1/status", format!("{PROTOCOL_HEADER}: many\r\n"), 400),
+    let says = |version: u32| format!("{PROTOCOL_HEADER}: {version}\r\n");
+    for (line, header, status, version) in [
+        ("GET /v1/status", String::new(), 200, PROTOCOL),
+        ("GET /v1/status", says(PROTOCOL), 200, PROTOCOL),
+        ("GET /v1/status", says(1), 200, 1),
+        ("GET /v1/nosuch", says(PROTOCOL), 404, PROTOCOL),
+        ("GET /v1/status", says(PROTOCOL + 1), 400, PROTOCOL),
+        ("GET /v1/status", says(0), 400, PROTOCOL),
+        ("GET /v1/status", format!("{PROTOCOL_HEADER}: many\r\n"), 400, PROTOCOL),
     ] {
         let answer = super::http::whole(&node, &super::http::head(line, &header)).await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {want} ")), "{line} {header}: {answer}");
-        assert!(answer.contains(&format!("{PROTOCOL_HEADER}: {PROTOCOL}\r\n")), "{answer}");
-        assert_eq!(want == 400, answer.contains("use the stead that built this node's image"), "{answer}");
+        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{line} {header}: {answer}");
+        assert!(answer.contains(&says(version)), "{answer}");
+        assert_eq!(status == 400, answer.contains("rebuild this node's image"), "{answer}");
     }
 }

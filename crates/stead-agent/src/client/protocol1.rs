@@ -1,0 +1,247 @@
+//! Support for agents of protocol 1, which run until their node boots a newer image.
+//!
+//! Their status lacks some keys, and they ignore the options that protocol 2 added to removals and joins. Ignoring those
+//! would delete instances, so the client performs the same checks itself. Such agents only run Incus and LXD. Their
+//! messages are released and cannot change, so this module may match on their text.
+
+use super::Client;
+use crate::{ClientError, Event};
+use serde_json::{Value, json};
+use std::{io, net::SocketAddr};
+use stead_model::{
+    NodeName,
+    agent::{EventKind, ExecRequest, JoinTokenRequest, RemoveMemberRequest, Token},
+};
+use tokio::time::timeout;
+
+/// The error text for a route that the agent does not have.
+pub(super) const NO_ROUTE: &str = "no such path in the agent API";
+/// Part of the error text for a join token whose member is unreachable and still has instances.
+const STALE_MEMBER: &str = "is a member that does not answer and still holds";
+/// Most output of a database query that is read, in bytes.
+const MAX_OUTPUT: usize = 16 << 20;
+const REMOVE: &str = "remove a member";
+
+/// Adds the keys of protocol 2 to a node's status. Other answers are the same in both versions.
+pub(super) fn complete_status(answer: &mut Value) {
+    let mut events = Vec::new();
+    for entry in objects(answer, "timeline") {
+        let text = entry.get("event").and_then(Value::as_str).unwrap_or_default().to_owned();
+        entry.entry("kind").or_insert(json!(event_kind(&text)));
+        events.push((text, entry.get("at_ms").and_then(Value::as_u64).unwrap_or_default()));
+    }
+    for service in objects(answer, "services") {
+        let prefix = format!("service {} ", service.get("name").and_then(Value::as_str).unwrap_or_default());
+        let last = events.iter().rfind(|(text, _)| text.starts_with(&prefix));
+        service.entry("since_ms").or_insert(last.map_or(0, |(_, at_ms)| *at_ms).into());
+        // Protocol 1 does not report whether a ready service has a readiness check.
+        service.entry("checked").or_insert(false.into());
+    }
+}
+
+fn objects<'a>(
+    answer: &'a mut Value,
+    key: &str,
+) -> impl Iterator<Item = &'a mut serde_json::Map<String, Value>> {
+    answer.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten().filter_map(Value::as_object_mut)
+}
+
+fn event_kind(text: &str) -> EventKind {
+    let words: Vec<&str> = text.splitn(4, ' ').collect();
+    match words[..] {
+        ["service", _, "started"] => EventKind::ServiceStarted,
+        ["service", _, "ready"] => EventKind::ServiceReady,
+        ["service", _, "stopped"] => EventKind::ServiceStopped,
+        ["service", ..] => EventKind::ServiceEnded,
+        ["onboot", ..] => EventKind::OnbootDone,
+        ["disk", ..] => EventKind::Disk,
+        ["network" | "lease", ..] => EventKind::Network,
+        ["agent", ..] | ["no", "agent:", ..] => EventKind::Agent,
+        ["engine:", ..] => EventKind::Engine,
+        ["rescue:", ..] => EventKind::Rescue,
+        ["running"] => EventKind::Running,
+        ["services", "stopped"] | ["power", "button"] | ["rebooting" | "shutting", ..] => EventKind::Stop,
+        _ => EventKind::Boot,
+    }
+}
+
+/// A member's rows in the engine's database.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct MemberRows {
+    /// Names of the members with the requested name or address; a renamed member only matches by address.
+    names: Vec<String>,
+    persistent: Vec<String>,
+    ephemeral: Vec<String>,
+}
+
+impl MemberRows {
+    /// Each result has a prefix, so that it can be found in the table that the engine's client prints.
+    fn query(member: &NodeName, address: Option<SocketAddr>) -> String {
+        // Neither a node name nor an address can contain a quote.
+        let by_address = address.map(|address| format!(" OR nodes.address='{address}'")).unwrap_or_default();
+        let matches = format!("nodes.name='{member}'{by_address}");
+        format!(
+            "SELECT 'member:' || name AS found FROM nodes WHERE {matches} UNION ALL \
+             SELECT (CASE WHEN ephemeral THEN 'ephemeral:' ELSE 'persistent:' END) || instances.name \
+             FROM instances JOIN nodes ON nodes.id=instances.node_id WHERE {matches}"
+        )
+    }
+
+    fn parse(table: &str) -> Self {
+        let cells = |prefix: &str| {
+            table.split_whitespace().filter_map(|cell| cell.strip_prefix(prefix)).map(str::to_owned).collect()
+        };
+        Self { names: cells("member:"), persistent: cells("persistent:"), ephemeral: cells("ephemeral:") }
+    }
+
+    /// The reason why an agent of protocol 2 would refuse the removal.
+    fn obstacle(&self, request: &RemoveMemberRequest) -> Option<String> {
+        let member = &request.member;
+        if self.names.len() > 1 {
+            return Some(format!(
+                "the name and address of {member} match several members: {}",
+                self.names.join(", ")
+            ));
+        }
+        if !request.force && !self.ephemeral.is_empty() {
+            let names = self.ephemeral.join(", ");
+            return Some(format!("evacuating {member} would delete its ephemeral instances: {names}"));
+        }
+        let all = [&self.persistent[..], &self.ephemeral].concat();
+        (request.force && request.if_unused && !all.is_empty())
+            .then(|| format!("removing {member} by force would delete its instances: {}", all.join(", ")))
+    }
+}
+
+impl Client {
+    /// [`Client::remove_member`] for protocol 1.
+    pub(super) async fn remove_member_v1(&self, request: &RemoveMemberRequest) -> Result<(), ClientError> {
+        let rows = MemberRows::parse(&self.sql(MemberRows::query(&request.member, request.address)).await?);
+        if let Some(why) = rows.obstacle(request) {
+            return Err(ClientError::WouldLoseData { operation: REMOVE, node: self.node().clone(), why });
+        }
+        if request.stays {
+            // The agent would ignore the key and remove the member. The removal that follows evacuates it.
+            return Ok(());
+        }
+        let member = rows.names.first().map_or(request.member.as_str(), String::as_str);
+        self.remove_v1(member, request.force).await
+    }
+
+    /// [`Client::join_token`] with `replaces`, for protocol 1.
+    pub(super) async fn replace_member_v1(&self, request: &JoinTokenRequest) -> Result<Token, ClientError> {
+        match self.request_join_token(request).await {
+            // The agent reports this only after it has found that the member is not running.
+            Err(ClientError::Status { body, .. }) if body.error.contains(STALE_MEMBER) => {
+                self.remove_v1(request.member.as_str(), true).await?;
+                self.request_join_token(request).await
+            }
+            answer => answer,
+        }
+    }
+
+    async fn remove_v1(&self, member: &str, force: bool) -> Result<(), ClientError> {
+        let request = json!({ "member": member, "force": force });
+        self.post_empty(REMOVE, "/v1/engine/remove", &request, self.timeouts.engine).await
+    }
+
+    /// Queries the engine's global database with the engine's own command on the node.
+    async fn sql(&self, query: String) -> Result<String, ClientError> {
+        let operation = "query the engine's database";
+        let kind = self.engine().await?.kind;
+        let facts = kind.facts().ok_or_else(|| self.protocol(operation, "the node has no engine"))?;
+        let command = facts.sql.iter().map(ToString::to_string).chain([query]).collect();
+        let request = ExecRequest { command, environment: Default::default(), cwd: None, tty: None };
+        let (mut input, mut output) = self.exec(&request).await?.split();
+        let read = async {
+            // If the command has already exited, its output says why.
+            let _ = input.close_stdin().await;
+            let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+            while stdout.len() + stderr.len() <= MAX_OUTPUT {
+                match output.next().await.map_err(|e| self.transport_error(operation, e))? {
+                    Some(Event::Stdout(bytes)) => stdout.extend_from_slice(&bytes),
+                    Some(Event::Stderr(bytes)) => stderr.extend_from_slice(&bytes),
+                    Some(Event::Exit(exit)) if exit.code == 0 => {
+                        return Ok(String::from_utf8_lossy(&stdout).into_owned());
+                    }
+                    Some(Event::Exit(exit)) => {
+                        let why =
+                            exit.error.unwrap_or_else(|| String::from_utf8_lossy(&stderr).trim().to_owned());
+                        return Err(ClientError::Command { operation, node: self.node().clone(), why });
+                    }
+                    None => break,
+                }
+            }
+            Err(self.protocol(operation, "the command's output is incomplete or too long"))
+        };
+        timeout(self.timeouts.engine, read)
+            .await
+            .unwrap_or_else(|_| Err(self.unreachable(operation, io::ErrorKind::TimedOut.into())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stead_model::agent::NodeStatus;
+
+    #[test]
+    fn a_status_gets_event_kinds_and_service_times() {
+        let events = [
+            ("init began", EventKind::Boot),
+            ("network up", EventKind::Network),
+            ("agent listening", EventKind::Agent),
+            ("disk data found", EventKind::Disk),
+            ("onboot ids done", EventKind::OnbootDone),
+            ("service incusd started", EventKind::ServiceStarted),
+            ("service incusd ended: exit 1", EventKind::ServiceEnded),
+            ("service incusd ready", EventKind::ServiceReady),
+            ("running", EventKind::Running),
+            ("engine: a member and online", EventKind::Engine),
+            ("rebooting", EventKind::Stop),
+        ];
+        let timeline: Vec<Value> = events
+            .iter()
+            .enumerate()
+            .map(|(i, (event, _))| json!({"at_ms": i * 10, "event": event}))
+            .collect();
+        let service = |name| json!({"name": name, "state": "ready", "restarts": 0});
+        let mut answer = json!({
+            "name": "n1", "cluster": "demo", "phase": "running", "boot_id": "b", "uptime_ms": 9000,
+            "timeline": timeline, "services": [service("incusd"), service("incus")], "disks": [], "warnings": [],
+            "addresses": [], "kernel": "6", "agent_rss_bytes": 1, "version": "0.1.0",
+        });
+        complete_status(&mut answer);
+        let status: NodeStatus = serde_json::from_value(answer).unwrap();
+        let kinds: Vec<_> = status.timeline.iter().map(|entry| (entry.event.as_str(), entry.kind)).collect();
+        assert_eq!(kinds, events);
+        assert_eq!([status.services[0].since_ms, status.services[1].since_ms], [70, 0]);
+        assert!(status.settled());
+    }
+
+    #[test]
+    fn other_answers_are_unchanged() {
+        for original in [json!({"token": "t"}), json!([{"name": "c1"}]), json!({"timeline": [1]})] {
+            let mut answer = original.clone();
+            complete_status(&mut answer);
+            assert_eq!(answer, original);
+        }
+    }
+
+    #[test]
+    fn a_removal_that_would_delete_instances_is_refused() {
+        let obstacle = |cells: &[&str], force, if_unused| {
+            let rows: String = cells.iter().map(|cell| format!("| {cell} |\n")).collect();
+            let member = "n2".parse().unwrap();
+            let request = RemoveMemberRequest { member, address: None, force, if_unused, stays: false };
+            MemberRows::parse(&format!("+---+\n| found |\n+---+\n{rows}+---+\n")).obstacle(&request)
+        };
+        let used = ["member:n2", "persistent:web"];
+        assert_eq!(obstacle(&used, false, true), None);
+        assert_eq!(obstacle(&used, true, false), None);
+        assert_eq!(obstacle(&["member:renamed"], true, true), None);
+        assert!(obstacle(&used, true, true).unwrap().ends_with("delete its instances: web"));
+        assert!(obstacle(&["member:n2", "ephemeral:job"], false, false).unwrap().ends_with("instances: job"));
+        assert!(obstacle(&["member:n2", "member:n3"], false, false).unwrap().contains("several members"));
+    }
+}
