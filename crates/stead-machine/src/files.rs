@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 pub(crate) use stead_files::{Durability, Lock, private_dir, write, write_json};
-use stead_model::format::{Plain, Stored};
+use stead_model::format::Stored;
 
 /// How long a supervisor tries to take its lock: a process that only tests the lock holds it for microseconds.
 pub(crate) const LOCK_PATIENCE: Duration = Duration::from_millis(500);
@@ -43,7 +43,9 @@ impl Holders {
             [only] => Some(*only),
             // Two filesystems may use the same inode number: then the state file decides.
             several => {
-                let Plain(state) = read_json::<Plain<serde_json::Value>>(&dir.join("state.json"))?;
+                // Every version of the file has this key.
+                let state: serde_json::Value =
+                    serde_json::from_slice(&fs::read(dir.join("state.json")).ok()?).ok()?;
                 let said = state.get("supervisor_pid")?.as_i64()? as i32;
                 several.iter().copied().find(|pid| *pid == said)
             }

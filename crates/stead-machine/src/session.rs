@@ -85,7 +85,7 @@ fn start(exe: &Path, dir: &Path) -> io::Result<()> {
 fn made(dir: &Path) -> io::Result<i32> {
     let deadline = Instant::now() + START_PATIENCE;
     loop {
-        match files::read_json::<State>(&state_file(dir)) {
+        match stead_files::read_json::<State>(&state_file(dir))? {
             Some(state) => return Ok(state.supervisor_pid),
             None if Instant::now() > deadline => return Err(io::ErrorKind::TimedOut.into()),
             None => thread::sleep(GLANCE),

@@ -23,7 +23,7 @@ use stead_model::{
     node::{Fork, RootUpper, VmBoot},
     rates::Limits,
 };
-use stead_os::PathContext;
+use stead_os::{PathContext, chain, note};
 
 /// The address of a machine at its [`Link::In`], and the length of its network's prefix: one that no real network has.
 pub const INSIDE: (Ipv4Addr, u8) = (Ipv4Addr::new(169, 254, 250, 15), 24);
@@ -159,9 +159,7 @@ impl Vm {
         });
         Ok(Vm {
             name: format!("{}/{}", spec.cluster, spec.name),
-            accelerator: Some(spec.accelerator.ok_or_else(|| {
-                refuse("its spec names no accelerator, as those of older versions: run `stead up` again")
-            })?),
+            accelerator: Some(spec.accelerator.ok_or_else(|| refuse("its spec names no accelerator"))?),
             dir: spec.dir.clone(),
             cpus: spec.cpus.unwrap_or(CPUS),
             memory: spec.memory.unwrap_or(MEMORY),
@@ -196,8 +194,13 @@ impl Vm {
 
     /// Takes over what was changed of it while it ran.
     pub(crate) fn take_changes(&mut self) {
-        if let Some(changed) = files::read_json::<VmSpec>(&self.dir.join("machine.json")) {
-            *self = changed.vm;
+        let path = self.dir.join("machine.json");
+        match stead_files::read_json::<VmSpec>(&path).at("read", &path) {
+            Ok(Some(changed)) => *self = changed.vm,
+            // A machine in the foreground has no file, and the spec of a cluster's node never changes while it runs.
+            Ok(None) => {}
+            Err(_) if files::read_json::<MachineSpec>(&path).is_some() => {}
+            Err(e) => note(format!("booting with the previous machine spec: {}", chain(&e))),
         }
     }
 

@@ -223,7 +223,9 @@ fn live(backend: Backend, what: &'static str) -> Result<&'static dyn Live, Machi
 
 /// How long a node may take to start on a machine of this backend, whose instructions `accelerator` runs.
 pub fn patience(backend: Backend, accelerator: Option<Accelerator>) -> Patience {
-    if accelerator == Some(Accelerator::Tcg) { EMULATED } else { profile(backend).patience }
+    // A spec of the first release names no accelerator, so its machine may be emulated.
+    let is_unknown = backend == Backend::Qemu && accelerator.is_none();
+    if is_unknown || accelerator == Some(Accelerator::Tcg) { EMULATED } else { profile(backend).patience }
 }
 
 /// Programs a backend runs on the host.

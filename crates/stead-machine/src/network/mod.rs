@@ -34,6 +34,7 @@ use rustix::{
 };
 use sha2::{Digest, Sha256};
 use std::{
+    collections::BTreeMap,
     ffi::OsStr,
     fs, io,
     net::SocketAddr,
@@ -42,7 +43,10 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use stead_model::{Failure, MacAddress};
+use stead_model::{
+    Failure, MacAddress,
+    format::{NewerFormat, Plain, Stored},
+};
 use stead_os::{PathContext, PathError};
 
 /// dnsmasq answers within milliseconds; the rest is for an overloaded host.
@@ -117,6 +121,14 @@ pub enum NetworkError {
         /// Debian's package.
         package: &'static str,
     },
+    /// The running supervisor is from a newer release.
+    #[error("the network supervisor was started by a newer Stead: upgrade Stead")]
+    NewerSupervisor,
+    /// The running supervisor does not take link faults.
+    #[error(
+        "the network supervisor is still starting, or is from an older Stead without link faults: `stead up FILE` replaces it"
+    )]
+    NoFaults,
     /// The running supervisor could not bring about what the spec asks for.
     #[error("{0}")]
     Reported(String),
@@ -129,13 +141,16 @@ fn digest(spec: &HostNetworkSpec) -> String {
 }
 
 /// Makes the network as the spec says, starting from whatever is there; idempotent. Machines and connections on it are
-/// left alone. Returns once dnsmasq answers and published ports listen.
+/// left alone. A supervisor of an older release is replaced, which keeps links, leases and port numbers but closes
+/// connections through published ports. Returns once dnsmasq answers and published ports listen.
 ///
 /// # Errors
 /// [`NetworkError`]; what was made so far stays, for the next `up` or `down`.
 pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkError> {
     files::private_dir(&spec.dir).at("make", &spec.dir)?;
     let _one_at_a_time = Lock::wait(&spec.dir.join("up.lock")).at("lock", spec.dir.join("up.lock"))?;
+    refuse_newer(&spec.dir)?;
+    let running = supervisor_state(spec);
     let name = spec.netns();
     let made = netns::create(&name).map_err(|source| NetworkError::Namespace {
         operation: "make",
@@ -151,12 +166,14 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
     let file = spec.dir.join("network.json");
     files::write_json(&file, spec, Durability::Durable).at("write", &file)?;
     let wanted = digest(spec);
-    if daemon::announced_end(&spec.dir).is_some() {
-        // A `down` was killed.
+    // An older supervisor may ignore the file. An end that is only announced means that a `down` was killed.
+    if running.is_some_and(|state| state.is_outdated()) || daemon::announced_end(&spec.dir).is_some() {
         end_supervisor(spec)?;
     }
     let now = supervisor_state(spec);
-    if let Some(state) = now.as_ref().filter(|s| s.ready && s.spec_digest == wanted) {
+    if let Some(state) =
+        now.as_ref().filter(|s| s.ready && s.spec_digest == wanted && s.reload_error.is_none())
+    {
         return Ok(state.clone());
     }
     // A state from before the signal is not the answer.
@@ -179,11 +196,15 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
             started?;
         }
     }
-    let answer =
-        || supervisor_state(spec).filter(|s| s.spec_digest == wanted && s.attempts > attempts_before);
+    let is_answer = |s: &NetworkState| {
+        s.attempts > attempts_before && (s.spec_digest == wanted || s.reload_error.is_some())
+    };
     let deadline = Instant::now() + UP_PATIENCE;
     loop {
-        match answer() {
+        match supervisor_state(spec).filter(is_answer) {
+            Some(NetworkState { reload_error: Some(error), .. }) => {
+                return Err(NetworkError::Reported(error));
+            }
             Some(state) if state.ready => return Ok(state),
             Some(NetworkState { error: Some(error), .. }) => return Err(NetworkError::Reported(error)),
             _ if !files::is_supervised(&spec.dir) => {
@@ -197,6 +218,28 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
             }
             _ => thread::sleep(Duration::from_millis(3)),
         }
+    }
+}
+
+/// Checks that the network in `dir` has no supervisor or state of a newer release. Damaged files are not an error.
+///
+/// # Errors
+/// It has; the message asks for an upgrade.
+pub fn refuse_newer(dir: &Path) -> Result<(), NetworkError> {
+    fn read<T: Stored>(path: &Path) -> Result<Option<T>, PathError> {
+        match stead_files::read_json(path) {
+            Err(e) if NewerFormat::find(&e).is_none() => Ok(None),
+            read => read.at("read", path),
+        }
+    }
+    read::<HostNetworkSpec>(&dir.join("network.json"))?;
+    read::<faults::Schedule>(&dir.join("faults.json"))?;
+    read::<Plain<BTreeMap<String, SocketAddr>>>(&dir.join("ports.json"))?;
+    match read::<NetworkState>(&dir.join("state.json"))? {
+        Some(state) if state.supervisor_version > SUPERVISOR_VERSION && files::is_supervised(dir) => {
+            Err(NetworkError::NewerSupervisor)
+        }
+        _ => Ok(()),
     }
 }
 

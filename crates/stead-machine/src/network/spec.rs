@@ -102,6 +102,23 @@ pub struct NetworkState {
     /// What on the host keeps some of it from working.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The supervisor's [`SUPERVISOR_VERSION`]; 0 for releases that did not record it.
+    #[serde(default)]
+    pub supervisor_version: u32,
+    /// Why the last reload could not read `network.json`. The supervisor keeps serving the previous spec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reload_error: Option<String>,
+}
+
+/// The version of this release's network supervisor. `up` replaces a supervisor with a lower version, so increase it
+/// whenever the supervisor's behaviour or [`HostNetworkSpec`] changes.
+pub const SUPERVISOR_VERSION: u32 = 1;
+
+impl NetworkState {
+    /// Whether the supervisor is from an older release.
+    pub fn is_outdated(&self) -> bool {
+        self.supervisor_version < SUPERVISOR_VERSION
+    }
 }
 
 impl Stored for NetworkState {

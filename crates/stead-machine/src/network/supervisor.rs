@@ -4,7 +4,7 @@
 //! Owns these while the network's lock is held. Does not own the namespace, which stays when this process dies.
 
 use super::{
-    HostNetworkSpec, NetworkError, NetworkState, digest, dnsmasq,
+    HostNetworkSpec, NetworkError, NetworkState, SUPERVISOR_VERSION, digest, dnsmasq,
     faults::Wires,
     forward::{Forwarder, Gate},
     nat, pasta, probe,
@@ -27,7 +27,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_model::format::Plain;
-use stead_os::{PathContext, chain, command};
+use stead_os::{PathContext, chain, command, note};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// dnsmasq's log turns over at this size.
@@ -68,6 +68,7 @@ struct Supervisor {
     ways_out: nat::WaysOut,
     warnings: Vec<String>,
     attempts: u32,
+    reload_error: Option<String>,
 }
 
 async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
@@ -99,6 +100,7 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
         ways_out: Vec::new(),
         warnings: Vec::new(),
         attempts: 0,
+        reload_error: None,
         spec,
     };
     me.tell(false, None)?;
@@ -115,9 +117,7 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
             _ = interrupt.recv() => break Ok(()),
             _ = quit.recv() => break Ok(()),
             _ = reload.recv() => {
-                if let Some(new) = files::read_json(&dir.join("network.json")) {
-                    me.spec = new;
-                }
+                me.reload();
                 me.tell(false, None)?;
                 let outcome = me.converge().await;
                 me.tell(outcome.is_ok(), outcome.as_ref().err())?;
@@ -179,9 +179,21 @@ impl Supervisor {
             spec_digest: digest(&self.spec),
             error: error.map(|e| chain(e)),
             warnings: self.warnings.clone(),
+            supervisor_version: SUPERVISOR_VERSION,
+            reload_error: self.reload_error.clone(),
         };
         let path = self.spec.dir.join("state.json");
         Ok(files::write_json(&path, &state, Durability::Volatile).at("write", &path)?)
+    }
+
+    /// Reads `network.json` again. If that fails, the previous spec stays in use, and the log and the state say why.
+    fn reload(&mut self) {
+        let path = self.spec.dir.join("network.json");
+        let read = stead_files::read_json(&path).and_then(|spec| spec.ok_or(io::ErrorKind::NotFound.into()));
+        self.reload_error = read.at("read", &path).map(|spec| self.spec = spec).err().map(|e| chain(&e));
+        if let Some(error) = &self.reload_error {
+            note(format!("keeping the previous network spec: {error}"));
+        }
     }
 
     /// Serves names and publishes ports as the spec asks.

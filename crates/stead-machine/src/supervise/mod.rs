@@ -52,7 +52,11 @@ const KILL_PATIENCE: Duration = Duration::from_secs(20);
 /// # Errors
 /// [`MachineError::AlreadyRuns`] when another supervisor has it; otherwise what kept it from starting, how it crashed,
 /// or what could not be removed.
-pub fn run(spec: MachineSpec) -> Result<(), MachineError> {
+pub fn run(mut spec: MachineSpec) -> Result<(), MachineError> {
+    if spec.backend.has_kernel() && spec.accelerator.is_none() {
+        // The first release left the choice to the supervisor.
+        spec.accelerator = backend::accelerator(spec.backend, &backend::observe(&spec.dir));
+    }
     let spec = Arc::new(spec);
     let life = Life {
         name: spec.name.as_str(),

@@ -26,6 +26,8 @@ pub const TESTS: &[Test] = &[
     ("network::names_without_dhcp", names_without_dhcp),
     ("network::published_ports", published_ports),
     ("network::killed_and_changed", killed_and_changed),
+    ("network::other_releases", other_releases),
+    ("network::unreadable_spec", unreadable_spec),
     ("network::way_out", way_out),
 ];
 
@@ -305,6 +307,56 @@ fn published_ports() -> Outcome {
     };
     let mut direct = std::thread::scope(|s| s.spawn(from_inside).join().unwrap()).unwrap();
     direct.write_all(&[0]).unwrap();
+    up.down();
+    Outcome::Passed
+}
+
+/// Changes the version that the running supervisor has recorded, as if another release had started it.
+fn record_version(spec: &HostNetworkSpec, version: u32) {
+    let path = spec.dir.join("state.json");
+    let mut state: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    state["supervisor_version"] = version.into();
+    std::fs::write(path, state.to_string()).unwrap();
+}
+
+fn other_releases() -> Outcome {
+    let up = Up::new("tst-r", |spec| {
+        let (publish, target) = ("127.0.0.1:0:node1:80".parse().unwrap(), "10.88.0.2:80".parse().unwrap());
+        spec.publish.push(PublishTarget { publish, target, others: vec![], identity: None });
+    });
+    let first = network::observe(&up.0).unwrap();
+    let stored = || std::fs::read(up.0.dir.join("network.json")).unwrap();
+    let before = stored();
+
+    record_version(&up.0, network::SUPERVISOR_VERSION + 1);
+    let error = network::up(&exe(), &HostNetworkSpec { publish: vec![], ..up.0.clone() }).unwrap_err();
+    assert!(error.to_string().ends_with("upgrade Stead"), "{error}");
+    assert_eq!((stored(), network::observe(&up.0).unwrap().supervisor_pid), (before, first.supervisor_pid));
+
+    record_version(&up.0, 0);
+    let links = || sh(&up.netns(), &["ip", "-o", "link", "show", "lan"]);
+    let bridge = links();
+    let second = network::up(&exe(), &up.0).unwrap();
+    assert!(second.supervisor_pid != first.supervisor_pid && !second.is_outdated(), "{second:?}");
+    assert_eq!((second.listening, links()), (first.listening, bridge));
+    assert_eq!(resolve(&up.netns(), "node1", false).len(), 1);
+    up.down();
+    Outcome::Passed
+}
+
+fn unreadable_spec() -> Outcome {
+    let up = Up::new("tst-u", |_| {});
+    let pid = network::observe(&up.0).unwrap().supervisor_pid;
+    std::fs::write(up.0.dir.join("network.json"), "{").unwrap();
+    let process = rustix::process::Pid::from_raw(pid).unwrap();
+    rustix::process::kill_process(process, rustix::process::Signal::HUP).unwrap();
+    eventually("the supervisor to report the file", || {
+        network::observe(&up.0)
+            .is_some_and(|s| s.ready && s.reload_error.is_some_and(|e| e.contains("network.json")))
+    });
+    assert_eq!(resolve(&up.netns(), "node1", false).len(), 1);
+    let repaired = network::up(&exe(), &up.0).unwrap();
+    assert_eq!((repaired.supervisor_pid, repaired.reload_error), (pid, None));
     up.down();
     Outcome::Passed
 }

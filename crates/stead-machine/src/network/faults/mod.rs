@@ -105,11 +105,13 @@ pub fn state(dir: &Path) -> WiresState {
 pub fn change(dir: &Path, change: impl FnOnce(&mut Schedule)) -> Result<WiresState, NetworkError> {
     let lock = dir.join("faults.lock");
     let _one_at_a_time = Lock::wait(&lock).at("lock", &lock)?;
-    // A supervisor of an older version does not write this file, and the signal would end it.
-    let supervisor = files::supervisor(dir).filter(|_| dir.join("wires.json").exists());
-    let Some(supervisor) = supervisor.and_then(Pid::from_raw) else {
+    let Some(supervisor) = files::supervisor(dir).and_then(Pid::from_raw) else {
         return Err(NetworkError::Reported("the cluster's network is not up".to_owned()));
     };
+    // A supervisor of the first release does not write this file, and the signal would end it.
+    if !dir.join("wires.json").exists() {
+        return Err(NetworkError::NoFaults);
+    }
     let mut new = schedule(dir);
     change(&mut new);
     new.revision += 1;
