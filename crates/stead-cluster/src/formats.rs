@@ -6,7 +6,7 @@
 use crate::{ClusterError, Layout, Record, files};
 use std::path::Path;
 use stead_agent::Identity;
-use stead_machine::{MachineSpec, network::HostNetworkSpec};
+use stead_machine::{MachineSpec, MachineState, network};
 use stead_model::{
     NodeSpec,
     format::{NewerFormat, Stored},
@@ -20,14 +20,45 @@ pub(crate) fn refuse_newer<T: Stored>(path: &Path) -> Result<(), ClusterError> {
     }
 }
 
-/// Fails if a newer Stead wrote any state file of the cluster.
+/// Fails if a newer Stead wrote any state file of the cluster, or started one of its supervisors.
 pub(crate) fn check_cluster(layout: &Layout) -> Result<(), ClusterError> {
     refuse_newer::<Record>(&layout.record())?;
     refuse_newer::<Identity>(&layout.operator())?;
-    refuse_newer::<HostNetworkSpec>(&layout.network().join("network.json"))?;
+    network::refuse_newer(&layout.network())
+        .map_err(|e| ClusterError::Network { cluster: layout.cluster().clone(), source: Box::new(e) })?;
     for node in layout.existing_nodes()? {
         refuse_newer::<MachineSpec>(&layout.node(&node).join("machine.json"))?;
+        refuse_newer::<MachineState>(&layout.node(&node).join("state.json"))?;
         refuse_newer::<NodeSpec>(&layout.node_spec_dir(&node).join("node.json"))?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn state_of_a_newer_release_blocks_the_cluster_and_damaged_state_does_not() {
+        for file in [
+            "network/network.json",
+            "network/state.json",
+            "network/faults.json",
+            "network/ports.json",
+            "nodes/n1/machine.json",
+            "nodes/n1/state.json",
+            "nodes/n1/spec/node.json",
+        ] {
+            let state = tempfile::tempdir().unwrap();
+            let layout = Layout::new(state.path(), &"demo".parse().unwrap());
+            let path = layout.dir().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, "{").unwrap();
+            drop(layout.take_lock().unwrap());
+            fs::write(&path, r#"{"schema":99}"#).unwrap();
+            let error = crate::error::chain(&layout.take_lock().unwrap_err());
+            assert!(error.contains(file) && error.ends_with("upgrade Stead"), "{error}");
+        }
+    }
 }

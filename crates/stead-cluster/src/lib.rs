@@ -17,6 +17,7 @@ mod bystanders;
 pub mod check;
 mod claim;
 pub mod client_env;
+mod compat;
 pub mod containers;
 pub mod desired;
 pub mod dial;

@@ -163,7 +163,9 @@ pub(crate) async fn settled(
     operator: &Identity,
     events: &Events,
 ) -> Result<Observed, ClusterError> {
+    crate::formats::check_cluster(layout)?;
     let (mut observed, agents) = observe(layout, Some(operator), Agents::new()).await?;
+    crate::compat::refuse_newer_agents(&observed)?;
     if !record.engine.is_none() {
         settle_engines(&mut observed, &record.members, &agents, events).await;
     }

@@ -3,7 +3,7 @@
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     blocking::blocking,
-    claim,
+    claim, compat,
     desired::{self, Desired, Inputs},
     files,
     identities::Pki,
@@ -125,7 +125,7 @@ pub(crate) async fn prepare(
     let overlays = overlay_layers(&store, &record, events).await?;
     let choice = stead_machine::backend::choose(&facts);
     let pki = Pki::load(&layout, &record)?;
-    let desired = desired::desired(&Inputs {
+    let mut desired = desired::desired(&Inputs {
         layout: &layout,
         record: &record,
         manifest: &manifest,
@@ -139,6 +139,7 @@ pub(crate) async fn prepare(
         templates: host.templates(),
         fleet: host.fleet(),
     })?;
+    compat::adapt(&mut desired, &record.spec, &store, images.values().chain([&manifest]))?;
     if let Some(hosting) = desired.nodes.first().and_then(|node| node.machine.hosting.as_ref()) {
         let hint = "`stead fleet remotes` lists those there are, `stead fleet trust` adds one";
         hosting.check().map_err(|e| ClusterError::Refused(format!("machine.remote: {e}; {hint}")))?;

@@ -129,6 +129,7 @@ async fn up_to(
     if let Some(only) = only {
         prepared.keep_others(std::slice::from_ref(only))?;
     }
+    crate::compat::replace_network_supervisor(host, &layout, events).await?;
     let desired = prepared.desired.clone();
     let spec = prepared.record.spec.clone();
     let mut site = Site::new(host, prepared, events);

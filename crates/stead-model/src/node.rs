@@ -4,9 +4,13 @@
 //! device (serial `spec`) holding a plain tar. Layers and boot overlays are not in it: they are drives of their own,
 //! `layer0` (lowest) to `layerN`, boot overlays last.
 
-use crate::format::{Format, Stored};
+mod revision;
+
+pub use revision::NodeRevision;
+
 use crate::{
     cluster::{BondMode, EngineKind},
+    format::{Format, Stored},
     kubernetes::KubernetesSpec,
     names::{ClusterName, MacAddress, NodeName},
     pressure::Pressure,
@@ -378,11 +382,21 @@ impl NodeSpec {
     /// # Errors
     /// [`SpecError`] with line and key.
     pub fn from_json(file: &str, json: &str) -> Result<Self, SpecError> {
-        let spec: Self = text::from_json(file, json)?;
-        if spec.schema != 1 {
-            let why = format!("{} is not 1, the only version this node knows", spec.schema);
-            return Err(SpecError::about_json(file, json, "schema", why));
+        #[derive(Deserialize)]
+        struct Version {
+            schema: u64,
         }
+        // The version comes first, because a newer spec may have keys that are unknown here.
+        if let Ok(Version { schema }) = serde_json::from_str(json) {
+            let checked = match schema {
+                0 => Err("versions start at 1".to_owned()),
+                _ => Self::FORMAT
+                    .check(schema)
+                    .map_err(|newer| format!("{newer}, and rebuild the node's image")),
+            };
+            checked.map_err(|why| SpecError::about_json(file, json, "schema", why))?;
+        }
+        let spec: Self = text::from_json(file, json)?;
         for i in &spec.network.interfaces {
             if i.name.is_empty()
                 || i.name.len() > 15
@@ -429,6 +443,8 @@ mod tests {
                 .to_string()
                 .contains("schema")
         );
+        let newer = NodeSpec::from_json("node.json", &base.replace(":1", r#":2,"later":1"#)).unwrap_err();
+        assert!(newer.to_string().contains("upgrade Stead"), "{newer}");
         assert!(
             NodeSpec::from_json("node.json", &base.replace("name", "nme"))
                 .unwrap_err()

@@ -7,7 +7,11 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_model::{NodeSpec, metal::SlotStatus, node::NamespaceBoot};
+use stead_model::{
+    NodeSpec,
+    metal::SlotStatus,
+    node::{NamespaceBoot, NodeRevision},
+};
 use stead_node::{
     boot::first,
     handle::say,
@@ -16,7 +20,8 @@ use stead_node::{
     state::{BootState, Mode},
 };
 
-const USAGE: &str = "usage: stead-node check FILE | namespace FILE | run | connect ADDRESS:PORT | --version
+const USAGE: &str =
+    "usage: stead-node check FILE | namespace FILE | run | connect ADDRESS:PORT | --version | --revision
        stead-node as|main USER DIRECTORY -- PROGRAM [ARGUMENT]...
        stead-node slots | install BYTES DIGEST < IMAGE
 As PID 1 without any of these: the init of a VM, or of a system container.";
@@ -32,6 +37,11 @@ fn main() -> ExitCode {
     match words.as_slice() {
         ["--version" | "-V"] => {
             println!("stead-node {}", env!("CARGO_PKG_VERSION"));
+            ExitCode::SUCCESS
+        }
+        ["--revision"] => {
+            // The host searches this binary for the marker, so the compiler must keep it in one piece.
+            print!("{}", std::hint::black_box(NodeRevision::MARKER));
             ExitCode::SUCCESS
         }
         ["check", file] => check(file),

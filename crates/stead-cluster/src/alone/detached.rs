@@ -307,7 +307,7 @@ impl Detached {
     fn check_free(&self) -> Result<(), ClusterError> {
         match self.exists() {
             true => Err(ClusterError::Refused(format!(
-                "there is already a machine {0}: `stead machine start {0}` starts it, `stead machine rm {0}` removes it",
+                "there is already a machine {0}: `stead machine start {0}` starts it; use another name for a new one",
                 self.name
             ))),
             false => Ok(()),
@@ -497,7 +497,15 @@ impl Detached {
         Ok(supervise::last_state(&self.dir).and_then(|state| state.error).filter(|_| ran))
     }
 
+    /// Fails if a newer Stead made or started the machine.
+    fn refuse_newer(&self) -> Result<(), ClusterError> {
+        crate::formats::refuse_newer::<Request>(&self.request_file())?;
+        crate::formats::refuse_newer::<VmSpec>(&self.dir.join("machine.json"))?;
+        crate::formats::refuse_newer::<MachineState>(&self.dir.join("state.json"))
+    }
+
     fn end(&self, at_once: bool) -> Result<(), ClusterError> {
+        self.refuse_newer()?;
         let ended = if at_once {
             supervise::kill(&self.dir)
         } else {
@@ -518,8 +526,7 @@ impl Detached {
         let path = supervise::suspending(&self.dir);
         let lock = Lock::take(&path, Duration::ZERO).map_err(ClusterError::file("lock", &path))?;
         let _lock = lock.ok_or_else(|| ClusterError::MachineBusy(self.name.clone()))?;
-        crate::formats::refuse_newer::<Request>(&self.request_file())?;
-        crate::formats::refuse_newer::<VmSpec>(&self.dir.join("machine.json"))?;
+        self.refuse_newer()?;
         // It stands still by then, and its disks are written.
         let note = || stead_files::write_json(&self.seen_file(), &Plain(seen(&spec)), Durability::Durable);
         backend::suspend(&spec, &note).await.map_err(|e| super::refused(&self.name, "suspend", e))?;
@@ -708,6 +715,7 @@ impl Detached {
         let path = machines.join(".lock");
         let lock = Lock::take(&path, LOCK_PATIENCE).map_err(ClusterError::file("lock", &path))?;
         let lock = lock.ok_or_else(|| ClusterError::MachineBusy(self.name.clone()))?;
+        self.refuse_newer()?;
         for entry in fs::read_dir(machines).into_iter().flatten().flatten() {
             let (name, path) = (entry.file_name(), entry.path());
             let name = name.to_string_lossy();

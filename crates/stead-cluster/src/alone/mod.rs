@@ -10,7 +10,7 @@ mod extras;
 pub mod fork;
 pub mod member;
 
-use crate::{ClusterError, Host, files};
+use crate::{ClusterError, Host, compat::ImageNode, files};
 use container::Program;
 use ipnet::{IpNet, Ipv4Net};
 use member::Member;
@@ -34,7 +34,7 @@ use stead_model::{
     Bytes, ClusterName, Digest, Failure, MachineFile, NodeName, NodeSpec,
     cluster::{Backend, BackendChoice},
     machine::{DiskWord, GRACE_SECONDS, KEEP_SIZE, NicKind, NicWord, PublishWord},
-    node::{AGENT_PORT, AgentSpec, DATA_LABEL, Interface, NetworkSpec, RootUpper, Route},
+    node::{AGENT_PORT, AgentSpec, DATA_LABEL, Interface, NetworkSpec, NodeRevision, RootUpper, Route},
     recipe::{Restart, Service, SystemSpec},
 };
 use stead_os::locks;
@@ -410,6 +410,14 @@ fn of_image(
             "image {} has no kernel: add one to its recipe (`kernel:`)",
             manifest.name
         )));
+    }
+    let image_node = ImageNode::read(&store, &manifest)?;
+    image_node.check(&node, backend, wanted.file.fork == Some(true))?;
+    if !backend.has_kernel() {
+        image_node.require(NodeRevision::SECOND, "standalone machines on the host's kernel")?;
+    }
+    if matches!(wanted.console, Console::Program(_)) {
+        image_node.require(NodeRevision::SECOND, "running a command as the machine's main program")?;
     }
     let layers: Vec<PathBuf> =
         manifest.layers.iter().map(|layer| store.blob(&layer.artifact.digest)).collect();

@@ -1,0 +1,98 @@
+//! Revisions of `stead-node`, and the features that older ones lack.
+//!
+//! An image contains the `stead-node` that built it, and that program refuses unknown keys in its node spec. The host
+//! therefore writes each spec for the revision of the node's image.
+
+use super::{Interface, NodeSpec};
+use std::{io::BufRead, iter};
+
+/// The revision of a `stead-node` binary. It increases when the node spec gets a key, or when the host starts to rely on a
+/// new behaviour of the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodeRevision(pub u32);
+
+impl NodeRevision {
+    /// Incus and LXD in namespaces and QEMU; agent protocol 1.
+    pub const FIRST: Self = Self(1);
+    /// Adds Kubernetes, labs, more backends and bare metal; agent protocol 2.
+    pub const SECOND: Self = Self(2);
+    /// The revision of this build.
+    pub const CURRENT: Self = Self(3);
+
+    /// The line that `stead-node --revision` prints. The host finds it in the binary without running it.
+    pub const MARKER: &str = "stead-node-revision=3\n";
+
+    /// Identifies a `stead-node` binary.
+    ///
+    /// The first two revisions have no marker, and are recognised by texts of their agent. Any other program without a
+    /// marker counts as current.
+    pub fn of_binary(binary: &[u8]) -> Self {
+        let number = |rest: &[u8]| {
+            let end = rest.iter().take(10).position(|byte| *byte == b'\n')?;
+            str::from_utf8(&rest[..end]).ok()?.parse().ok()
+        };
+        let contains = |text| after_each(binary, text).next().is_some();
+        match after_each(binary, "stead-node-revision=").find_map(number) {
+            Some(revision) => Self(revision),
+            None if contains(crate::agent::PROTOCOL_HEADER) => Self::SECOND,
+            None if contains("no such path in the agent API") => Self::FIRST,
+            None => Self::CURRENT,
+        }
+    }
+
+    /// A feature that `spec` uses and this revision lacks.
+    pub fn missing_feature(self, spec: &NodeSpec) -> Option<&'static str> {
+        let any_interface = |uses: fn(&Interface) -> bool| spec.network.interfaces.iter().any(uses);
+        let engine = spec.engine.as_ref();
+        let features = [
+            (Self::SECOND, "VLAN interfaces", any_interface(|i| i.vlan.is_some())),
+            (Self::SECOND, "bonds", any_interface(|i| i.bond.is_some())),
+            (Self::SECOND, "routing", spec.network.forwards || !spec.network.routes.is_empty()),
+            (Self::SECOND, "`engine.pressure`", engine.is_some_and(|e| e.pressure.is_some())),
+            (Self::SECOND, "Kubernetes", engine.is_some_and(|e| e.kubernetes.is_some())),
+        ];
+        features.into_iter().find(|(since, _, used)| *used && self < *since).map(|(_, feature, _)| feature)
+    }
+}
+
+/// The bytes that follow each occurrence of `text`. `skip_until` uses memchr, which matters for a binary of many MiB.
+fn after_each<'a>(binary: &'a [u8], text: &'a str) -> impl Iterator<Item = &'a [u8]> {
+    let mut rest = binary;
+    let ends = iter::from_fn(move || (rest.skip_until(text.bytes().last()?).ok()? > 0).then_some(rest));
+    ends.filter(move |rest| binary[..binary.len() - rest.len()].ends_with(text.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(binary: &str) -> NodeRevision {
+        NodeRevision::of_binary(binary.as_bytes())
+    }
+
+    #[test]
+    fn binaries_are_identified_by_their_marker_or_their_agent() {
+        let first = "..no such path in the agent API..";
+        let second = format!("{first}stead-agent-protocol..");
+        assert_eq!(of(first), NodeRevision::FIRST);
+        assert_eq!(of(&second), NodeRevision::SECOND);
+        assert_eq!(of(&format!("{second}{}", NodeRevision::MARKER)), NodeRevision::CURRENT);
+        assert_eq!(of(&format!("{second}stead-node-revision=..stead-node-revision=41\n")), NodeRevision(41));
+        assert_eq!(of("#!/bin/sh"), NodeRevision::CURRENT);
+    }
+
+    #[test]
+    fn keys_that_the_first_revision_refuses_are_reported() {
+        for (network, feature) in [
+            (r#"{"interfaces":[{"name":"eth0"}]}"#, None),
+            (r#"{"forwards":true}"#, Some("routing")),
+            (r#"{"interfaces":[{"name":"v","vlan":{"link":"eth0","id":7}}]}"#, Some("VLAN interfaces")),
+            (r#"{"interfaces":[{"name":"b","bond":{"links":["eth0"]}}]}"#, Some("bonds")),
+        ] {
+            let json = format!(r#"{{"schema":1,"cluster":"c","name":"n","network":{network}}}"#);
+            let spec = NodeSpec::from_json("spec", &json).unwrap();
+            assert_eq!(NodeRevision::FIRST.missing_feature(&spec), feature);
+            assert_eq!(NodeRevision::SECOND.missing_feature(&spec), None);
+        }
+    }
+}
