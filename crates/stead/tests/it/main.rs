@@ -28,6 +28,7 @@ mod pod;
 mod provision;
 mod qemu;
 mod registry;
+mod releases;
 mod remote;
 mod surroundings;
 mod switch;
