@@ -304,12 +304,14 @@ mod tests {
         assert_eq!(parse_time("20ms"), Ok(20_000));
         assert_eq!(parse_time("1.5s"), Ok(1_500_000));
         assert_eq!(parse_time("300us"), Ok(300));
+        assert_eq!(parse_time("20 MS"), Ok(20_000));
+        assert_eq!(parse_time("2min"), Ok(120_000_000));
         assert_eq!(parse_time("0"), Ok(0));
         assert_eq!(parse_percent("0.5%"), Ok(0.5));
         assert_eq!(parse_percent("3"), Ok(3.0));
         assert_eq!(parse_rate("10mbit"), Ok(10_000_000));
         assert_eq!(parse_rate("2.5Gbit"), Ok(2_500_000_000));
-        for bad in ["20", "ms", "-1ms", "1 ms", "infs", "1e3s", "1..2s", ""] {
+        for bad in ["20", "ms", "-1ms", "1m", "infs", "1e3s", "1..2s", ""] {
             assert_eq!(parse_time(bad), Err(FaultError::NoTime), "{bad}");
         }
         assert_eq!(parse_percent("101%"), Err(FaultError::Percent(101.0)));

@@ -1,4 +1,4 @@
-//! Expands `~` in the host paths of Stead's file formats. Lists every key that holds such a path.
+//! Expands `~` in the host paths of input files. Lists every key that holds such a path.
 //!
 //! Paths inside an image or a node are not expanded.
 
