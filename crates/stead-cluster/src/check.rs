@@ -13,8 +13,11 @@
 //!   database changes, members whose work others can take are drained before a restart and restored after it, and a
 //!   backup is saved before the first control plane is restarted;
 //! - machines with data are stopped cleanly, and only unwanted nodes are deleted, after they were evacuated and
-//!   stopped.
+//!   stopped;
+//! - state that is still in memory is saved before its member is stopped;
+//! - the plan lists exactly the instances, volumes and disks that it deletes.
 
+mod deletions;
 mod flaw;
 mod order;
 
@@ -23,14 +26,16 @@ pub use flaw::Flaw;
 use crate::{
     bystanders,
     desired::{Desired, DesiredNode},
+    machines::state_disk,
     observe::{Observed, ObservedNode},
     plan::{Action, NetworkChange, Plan, Step, StepId, StopHow},
 };
 use order::Order;
 use std::collections::BTreeSet;
 use stead_model::{
-    NodeName,
+    EngineKind, NodeName,
     agent::{EngineState, NodePhase},
+    cluster::DATA_SERIAL,
     kubernetes::TaintEffect,
     node::EngineRole,
 };
@@ -40,6 +45,11 @@ use stead_model::{
 /// # Errors
 /// The first [`Flaw`] found.
 pub fn check(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
+    check_steps(plan, desired, observed)?;
+    deletions::check(plan, observed)
+}
+
+fn check_steps(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
     let Some(((members, seen), (others, others_seen))) = bystanders::apart(desired, observed) else {
         return check_part(plan, desired, observed);
     };
@@ -130,11 +140,17 @@ impl<'a> Check<'a> {
     }
     /// Whether the engine's state on a node survives a restart.
     fn keeps_state(&self, want: &DesiredNode) -> bool {
-        let Some(disk) = &want.data_disk else { return false };
-        match self.seen(&want.machine.name).map(|o| &o.machine) {
-            Some(Some(machine)) => machine.disks.iter().any(|d| &d.serial == disk),
-            _ => true,
-        }
+        let on_disk = self.seen(&want.machine.name).is_none_or(ObservedNode::has_data_disk);
+        (want.data_disk.is_some() && on_disk) || self.must_save(want)
+    }
+    /// Whether a member of Incus or LXD runs with its state in memory, and gets a data disk at its next start.
+    fn must_save(&self, want: &DesiredNode) -> bool {
+        let node = &want.machine.name;
+        matches!(self.desired.engine, EngineKind::Incus | EngineKind::Lxd)
+            && want.machine.disks.iter().any(|disk| disk.serial == DATA_SERIAL)
+            && self.recorded(node)
+            && self.is_there(node)
+            && self.seen(node).is_some_and(|seen| !seen.has_data_disk())
     }
     /// Whether a node has no part in the cluster's database: by its wanted spec, or else by the one it runs with.
     fn only_works(&self, node: &NodeName) -> bool {
@@ -241,6 +257,9 @@ impl<'a> Check<'a> {
                 if how == Some(StopHow::Kill) && runs && loses {
                     return Err(Flaw::KillsData { step: step.id, node: node.clone() });
                 }
+                if (how == Some(StopHow::SaveState)) != (runs && self.must_save(want) && !self.anew) {
+                    return Err(Flaw::SavesWrongly { step: step.id, node: node.clone() });
+                }
                 (runs, up) = (false, false);
             } else {
                 if runs {
@@ -304,6 +323,7 @@ impl<'a> Check<'a> {
                 && !self.only_works(name)
                 && match self.state(name) {
                     Some(EngineState::Waiting) => false,
+                    Some(EngineState::Offline) if self.must_save(want) => false,
                     _ if self.keeps_state(want) => true,
                     _ if !self.is_up(name) => false,
                     Some(EngineState::Offline) => false,
@@ -637,5 +657,12 @@ fn is_as_wanted(want: &DesiredNode, seen: &ObservedNode) -> bool {
         is.certificate_pem.clone_from(&should.certificate_pem);
         is.key_pem.clone_from(&should.key_pem);
     }
-    *machine == want.machine && spec == want.spec
+    let mut machine = machine.clone();
+    if !seen.has_data_disk() {
+        // The automatic data disk is added at the next start.
+        machine
+            .disks
+            .extend(want.machine.disks.iter().filter(|disk| state_disk::is_automatic(disk)).cloned());
+    }
+    machine == want.machine && spec == want.spec
 }

@@ -1,7 +1,10 @@
 //! `down`: removes everything of a cluster, in reverse order, and reports every error, not only the first.
 
 use crate::{
-    ClusterError, Events, Host, Layout, Record, blocking::blocking, claim, files, identities, machines,
+    ClusterError, Events, Host, Layout, Record,
+    blocking::blocking,
+    claim, files, identities,
+    machines::{self, save_state},
     remote,
 };
 use futures_util::future::join_all;
@@ -69,6 +72,10 @@ pub async fn down(
         }
     }
     errors.extend(stopped.into_iter().filter_map(Result::err));
+    if errors.iter().any(|e| matches!(e, ClusterError::StateNotSaved { .. })) {
+        // That node still runs, and needs its network.
+        return ClusterError::all(errors);
+    }
     // The machines' locks are held until their directories are gone.
     let mut guards = Vec::new();
     for node in &nodes {
@@ -153,6 +160,7 @@ pub(crate) async fn end_orphans(layout: &Layout, events: &Events) -> Result<(), 
 /// A machine does not end.
 pub(crate) async fn finish(layout: &Layout) -> Result<(), ClusterError> {
     let nodes = layout.existing_nodes()?;
+    save_state::resume_all(layout, &nodes).await?;
     let ending = nodes.iter().filter(|node| supervise::is_stopping(&layout.node(node)));
     let ending: Vec<Client> = ending.filter_map(|node| agent(layout, node)).collect();
     join_all(ending.iter().map(Client::rest)).await;
@@ -163,16 +171,23 @@ pub(crate) async fn finish(layout: &Layout) -> Result<(), ClusterError> {
 pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Result<(), ClusterError>> {
     let agents: Vec<Option<Client>> = nodes.iter().map(|node| agent(layout, node)).collect();
     // From the first workload that is stopped on, the whole has to be finished, so that `up` starts all of them again.
-    for node in nodes {
-        let _ = supervise::announce_end(&layout.node(node));
-    }
+    let begin = |node: &NodeName| match save_state::needed(layout, node) {
+        Some(disk) if save_state::pending(layout, node).is_none() => save_state::begin(layout, node, &disk),
+        Some(_) => Ok(()),
+        None => {
+            let _ = supervise::announce_end(&layout.node(node));
+            Ok(())
+        }
+    };
+    let begun: Vec<Result<(), ClusterError>> = nodes.iter().map(begin).collect();
     // An engine that does not answer stops what it has by itself.
     join_all(agents.iter().flatten().map(Client::rest)).await;
-    let stops = nodes.iter().zip(&agents);
-    join_all(
-        stops.map(|(node, agent)| async { machines::stop(&layout.node(node), node, agent.as_ref()).await }),
-    )
-    .await
+    let stops = nodes.iter().zip(&agents).zip(begun).map(|((node, agent), begun)| async {
+        begun?;
+        save_state::resume(layout, node).await?;
+        machines::stop(&layout.node(node), node, agent.as_ref()).await
+    });
+    join_all(stops).await
 }
 
 /// A client of the agent of a node that runs.

@@ -150,6 +150,41 @@ pub enum ClusterError {
         /// The end of its console and logs.
         tail: String,
     },
+    /// A node's state could not be moved from its memory to a disk.
+    #[error("cannot save the engine's state of {node} to a disk, so the node was not stopped")]
+    StateNotSaved {
+        /// The node's cluster.
+        cluster: ClusterName,
+        /// The node, which still runs.
+        node: NodeName,
+        /// The failed step's error.
+        #[source]
+        source: Box<ClusterError>,
+    },
+    /// A node that lost its state cannot rejoin without deleting records that the plan does not list.
+    #[error(
+        "{node} has lost its engine's state and cannot recover its pool; rejoining would delete {what}, so nothing was deleted"
+    )]
+    WouldDelete {
+        /// The node's cluster.
+        cluster: ClusterName,
+        /// The node.
+        node: NodeName,
+        /// A member that is online.
+        through: NodeName,
+        /// The engine's client program.
+        client: &'static str,
+        /// The instances and volumes.
+        what: String,
+    },
+    /// A member that is down cannot be evacuated.
+    #[error("{node} is down, and its instances and volumes would be lost with it ({names})")]
+    DownWithData {
+        /// The member.
+        node: NodeName,
+        /// The instances and volumes.
+        names: String,
+    },
     /// A program on a node failed.
     #[error("node {node}: {why}")]
     Program {
@@ -271,11 +306,20 @@ impl Failure for ClusterError {
         match self {
             Self::NoCluster(_) => Some("`stead ls` lists the clusters; `stead up FILE` starts one".into()),
             Self::NameTaken { cluster, state_dir } => Some(format!(
-                "rename one of the two, or take the other down: `stead --state-dir {} down {cluster}`",
+                "rename one of the two, or stop the other: `stead --state-dir {} down {cluster} --keep-disks`",
                 state_dir.display()
             )),
-            Self::Damaged { .. } => {
-                Some("`stead down CLUSTER` removes what there is of its cluster, with its disks".into())
+            Self::Damaged { .. } => Some("repair the file or restore it from a copy; nothing was changed".into()),
+            Self::StateNotSaved { cluster, node, .. } => Some(format!(
+                "the node needs free memory for a second copy of its images; `stead logs {cluster} {node}` shows its log"
+            )),
+            Self::WouldDelete { cluster, node, through, client, .. } => Some(format!(
+                "images built by this version of Stead recover a btrfs pool: rebuild the image with `stead image build`, then run \
+                 `stead up FILE`. If the data is gone, `stead exec {cluster} {through} -- {client} cluster remove --force --yes {node}` \
+                 deletes these records"
+            )),
+            Self::DownWithData { .. } => {
+                Some("run the command with the previous number of nodes to start it; then it can be evacuated".into())
             }
             Self::NoMachine(_) => {
                 Some("`stead machine ls` lists the machines; `stead machine run -d` starts one".into())

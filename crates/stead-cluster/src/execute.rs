@@ -8,7 +8,7 @@ use crate::{
     ClusterError, Events, Plan, check,
     desired::Desired,
     observe::Observed,
-    plan::{self, Action, Step, StepId},
+    plan::{self, Action, Deletion, Step, StepId},
     upgrade,
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -58,6 +58,7 @@ pub(crate) async fn converge(
     let first = plan.clone();
     loop {
         world.begin(&plan).await?;
+        Deletion::by_node(&plan.deletes).for_each(|line| events.warning(format!("deleting {line}")));
         for w in &plan.warnings {
             events.warning(w);
         }

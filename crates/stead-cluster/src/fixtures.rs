@@ -22,6 +22,9 @@ use stead_model::{
 /// Disks that keep a node's state.
 pub(crate) const DATA: &str = "machine: {disks: [{name: data, size: 1GiB, role: data}]}";
 
+/// The disks of examples/demo.yaml.
+pub(crate) const POOL: &str = "machine: {disks: [{name: pool, size: 8GiB, role: storage}]}";
+
 fn digest(n: u8) -> Digest {
     Digest::from_bytes(&[n; 32])
 }
@@ -73,7 +76,7 @@ pub(crate) fn try_want(yaml: &str, layer: u8, engine: EngineKind) -> Result<Desi
         stopped: false,
         spec,
     };
-    desired(&Inputs {
+    let mut wanted = desired(&Inputs {
         layout: &Layout::new(Path::new("/s"), &record.spec.name),
         record: &record,
         manifest: &manifest(layer, engine),
@@ -91,7 +94,9 @@ pub(crate) fn try_want(yaml: &str, layer: u8, engine: EngineKind) -> Result<Desi
         auto: Backend::Namespace,
         templates: "/t".into(),
         fleet: "/f".into(),
-    })
+    })?;
+    crate::machines::state_disk::add(&mut wanted);
+    Ok(wanted)
 }
 
 pub(crate) fn name(node: &str) -> NodeName {
@@ -148,6 +153,7 @@ pub(crate) fn as_applied(desired: &Desired, engine: EngineState, members: &[&str
         network_runs: true,
         members: members.iter().map(|m| name(m)).collect(),
         leaving: BTreeMap::new(),
+        records: None,
         nodes: desired
             .nodes
             .iter()
@@ -157,8 +163,7 @@ pub(crate) fn as_applied(desired: &Desired, engine: EngineState, members: &[&str
                     machine: Some(d.machine.clone()),
                     spec: Some(d.spec.clone()),
                     status: Some(status(&d.machine.name, Some((engine, None)))),
-                    unlinked: false,
-                    other_version: None,
+                    ..ObservedNode::default()
                 };
                 (d.machine.name.clone(), node)
             })

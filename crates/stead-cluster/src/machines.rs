@@ -3,6 +3,9 @@
 //! Owns the actions on a machine's supervisor and files. Does not own when or why they happen (`plan`), or what runs in
 //! the machine.
 
+pub(crate) mod save_state;
+pub(crate) mod state_disk;
+
 use crate::{ClusterError, Layout, blocking::blocking, files};
 use futures_util::future::join_all;
 use std::{
@@ -39,10 +42,11 @@ pub(crate) async fn start(exe: PathBuf, spec: MachineSpec, node: &NodeSpec) -> R
     }
     files::write_json(&spec.spec_dir.join("node.json"), node)?;
     let name = spec.name.clone();
+    let renamed = state_disk::follow_rename(&spec)?;
     blocking("start a machine", move || supervise::spawn(&exe, &spec))
         .await?
         .map_err(machine("start", &name))?;
-    Ok(())
+    renamed.map_or(Ok(()), |old| fs::remove_file(&old).map_err(ClusterError::file("remove", old)))
 }
 
 /// Stops a machine: its agent, if there is one, ends the services in order; what is left after the deadline is killed.

@@ -3,14 +3,19 @@
 //! Owns how each of these works with given members. Does not choose the members: the plan does. A member that turns out
 //! to be unusable is a [`Setback::Moved`], and the plan is made again.
 
+pub(crate) mod records;
+
 use crate::{
     ClusterError, Events,
     execute::Setback,
     files,
     health::{self, is_online, serves, word},
+    machines::state_disk,
+    plan::{Deletion, DeletionKind},
     wait::{Watch, failed},
 };
 use futures_util::future::join_all;
+use records::Records;
 use std::{
     net::SocketAddr,
     path::Path,
@@ -21,8 +26,8 @@ use stead_machine::{MachineSpec, supervise};
 use stead_model::{
     EngineKind, NodeName, NodeSpec,
     agent::{
-        EngineState, JoinRequest, JoinTokenRequest, NodeStatus, RemoveMemberRequest, RestoreMemberRequest,
-        Token,
+        EngineState, EventKind, JoinRequest, JoinTokenRequest, NodeStatus, RemoveMemberRequest,
+        RestoreMemberRequest, Token,
     },
 };
 
@@ -53,12 +58,14 @@ pub(crate) enum Removal {
 
 /// How a node joins.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Joining {
+pub(crate) struct Joining<'a> {
     pub(crate) engine: EngineKind,
     /// Its old membership is removed first.
     pub(crate) anew: bool,
     /// It only works in the cluster.
     pub(crate) worker: bool,
+    /// What the plan lists as deleted.
+    pub(crate) deletes: &'a [Deletion],
 }
 
 /// A node and a client of its agent.
@@ -96,7 +103,7 @@ async fn useless(peer: Peer<'_>) -> Option<String> {
 }
 
 /// Where the engine of a node answers, by the spec it was last given.
-fn engine_address(spec_dir: &Path) -> Option<SocketAddr> {
+pub(crate) fn engine_address(spec_dir: &Path) -> Option<SocketAddr> {
     let spec: Option<NodeSpec> = files::read_json(&spec_dir.join("node.json")).unwrap_or_default();
     spec?.engine.map(|engine| engine.address)
 }
@@ -116,7 +123,7 @@ fn at_rest(s: &NodeStatus) -> bool {
 
 /// Waits until the engine of a node takes a token. A worker may have the state of a cluster that no longer exists: the token
 /// then replaces it.
-async fn takes_token(watch: &Watch<'_>, how: Joining) -> Result<bool, ClusterError> {
+async fn takes_token(watch: &Watch<'_>, how: Joining<'_>) -> Result<bool, ClusterError> {
     if how.worker {
         let rests = |s: &NodeStatus| at_rest(s) || health::engine(s) == Some(EngineState::Offline);
         return Ok(!health::engine(&watch.until("its engine", rests).await?).is_some_and(is_online));
@@ -178,7 +185,7 @@ pub(crate) async fn initialise(watch: &Watch<'_>) -> Result<NodeStatus, ClusterE
 pub(crate) async fn join(
     watch: &Watch<'_>,
     through: Peer<'_>,
-    how: Joining,
+    how: Joining<'_>,
     events: &Events,
 ) -> Result<NodeStatus, Setback> {
     let name = &watch.machine.name;
@@ -193,7 +200,7 @@ pub(crate) async fn join(
             }
             // A token works once: an interrupted join (the daemon died, the machine was rebooted) needs another, once
             // the node has cleaned up.
-            if attempt == JOIN_TRIES {
+            if attempt == JOIN_TRIES || matches!(error, ClusterError::WouldDelete { .. }) {
                 return Err(Setback::Failed(error));
             }
             if !takes_token(watch, how).await? {
@@ -211,11 +218,11 @@ pub(crate) async fn join(
 async fn join_once(
     node: Peer<'_>,
     through: Peer<'_>,
-    how: Joining,
+    how: Joining<'_>,
     events: &Events,
 ) -> Result<(), ClusterError> {
     let name = node.name();
-    let Joining { engine, anew, worker } = how;
+    let Joining { engine, anew, worker, .. } = how;
     let mut asked = JoinTokenRequest {
         member: name.clone(),
         address: engine_address(&node.machine.spec_dir),
@@ -226,6 +233,7 @@ async fn join_once(
     let token = match given {
         Some(token) => token,
         None => {
+            protect_records(node, through, how, events).await?;
             events.warning(format!("{name}: its old membership of {engine} is removed before it joins"));
             asked.replaces = true;
             if engine.has_control_planes() {
@@ -243,6 +251,61 @@ async fn join_once(
     };
     node.agent.join(&JoinRequest { token }).await?;
     Ok(())
+}
+
+/// Runs before an old membership is removed by force, which deletes the records of its instances and volumes. They are
+/// set aside if the node can recover its pool. Otherwise the plan must list them as deleted.
+async fn protect_records(
+    node: Peer<'_>,
+    through: Peer<'_>,
+    how: Joining<'_>,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    let Some(engine) = how.engine.facts().filter(|_| state_disk::has_pools(how.engine)) else {
+        return Ok(());
+    };
+    let (name, address) = (node.name(), engine_address(&node.machine.spec_dir));
+    let mut held = Records::read(through.agent, engine).await?.of(name, address);
+    if records::will_recover(node.agent, engine).await? {
+        if !held.is_empty() {
+            events.node(name, "joining", format!("recovering {}", Deletion::list(&held)));
+        }
+        return records::park(through.agent, engine, name, address).await;
+    }
+    let all = how.deletes.iter().any(|one| one.node == *name && one.kind == DeletionKind::AllInstances);
+    held.retain(|one| !all && !how.deletes.contains(one));
+    if held.is_empty() {
+        return Ok(());
+    }
+    Err(ClusterError::WouldDelete {
+        cluster: node.machine.cluster.clone(),
+        node: name.clone(),
+        through: through.name().clone(),
+        client: engine.client_token.first().copied().unwrap_or_default(),
+        what: Deletion::list(&held),
+    })
+}
+
+/// Refuses to go on with the removal of a member that is down and still has instances or custom volumes.
+///
+/// # Errors
+/// [`Setback::Moved`] when the member it goes through is unusable; [`ClusterError::DownWithData`].
+pub(crate) async fn require_empty(
+    node: &NodeName,
+    spec_dir: &Path,
+    through: Peer<'_>,
+    engine: EngineKind,
+) -> Result<(), Setback> {
+    let Some(engine) = engine.facts().filter(|_| state_disk::has_pools(engine)) else { return Ok(()) };
+    let held = match Records::read(through.agent, engine).await {
+        Ok(records) => records.of(node, engine_address(spec_dir)),
+        Err(e) => return Err(setback(node, through, e).await),
+    };
+    if held.is_empty() {
+        return Ok(());
+    }
+    let names: Vec<&str> = held.iter().map(|one| one.name.as_str()).collect();
+    Err(ClusterError::DownWithData { node: node.clone(), names: names.join(", ") }.into())
 }
 
 /// The token, or `None` if the member refuses one.
@@ -322,6 +385,35 @@ pub(crate) async fn remove(
         Ok(()) => Ok(()),
         Err(e) => Err(setback(node, through, e.into()).await),
     }
+}
+
+/// Waits until members of Incus or LXD forward requests to those that have just rebooted. A member that failed to reach
+/// another refuses such requests until its next heartbeat, although both are online. Gives up silently.
+pub(crate) async fn forwarding(peers: &[Peer<'_>], statuses: &[NodeStatus], engine: EngineKind) {
+    /// Limits the number of requests in a large cluster.
+    const MEMBERS: usize = 5;
+    /// Heartbeats come every ten seconds.
+    const HEARTBEATS: Duration = Duration::from_secs(30);
+    let facts = engine.facts().filter(|_| state_disk::has_pools(engine));
+    let Some(client) = facts.and_then(|facts| facts.client_token.first()) else { return };
+    // A node that has initialised or joined since its boot has engine events, and the engine has connected it.
+    let has_rebooted = |status: &&NodeStatus| {
+        Duration::from_millis(status.uptime_ms) < HEARTBEATS * 2
+            && !status.timeline.iter().any(|event| event.kind == EventKind::Engine)
+    };
+    let pairs = statuses.iter().filter(has_rebooted).take(MEMBERS).flat_map(|to| {
+        peers.iter().take(MEMBERS).filter(move |from| *from.name() != to.name).map(move |from| (from, to))
+    });
+    let waits = pairs.map(|(from, to)| async move {
+        let path = format!("/1.0?target={}", to.name);
+        let is_early = |e: ClusterError| {
+            ["isn't ready yet", "Missing event connection"].iter().any(|text| e.to_string().contains(text))
+        };
+        while crate::remote::run(from.agent, &[client, "query", &path], "").await.is_err_and(is_early) {
+            tokio::time::sleep(POLL * 10).await;
+        }
+    });
+    let _ = tokio::time::timeout(HEARTBEATS, join_all(waits)).await;
 }
 
 /// Waits until all members report at once that they are online, each asked for its present state: `up` does not succeed

@@ -1,6 +1,14 @@
 //! The observed state: from the state files, the locks, and the agents that answer.
 
-use crate::{ClusterError, Events, Layout, Record, blocking::blocking, dial, files};
+use crate::{
+    ClusterError, Events, Layout, Record,
+    blocking::blocking,
+    desired::Desired,
+    dial, files,
+    machines::{save_state, state_disk},
+    members::records::Records,
+    plan::{self, Deletion, DeletionKind},
+};
 use futures_util::{future::join_all, stream, stream::StreamExt as _};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -47,6 +55,9 @@ pub struct Observed {
     pub leaving: BTreeMap<NodeName, NodeName>,
     /// Every node that has a directory.
     pub nodes: BTreeMap<NodeName, ObservedNode>,
+    /// The instances and custom volumes of all members. Only read when a plan may delete some; `None` when unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub records: Option<Vec<Deletion>>,
 }
 
 /// The observed state of one node.
@@ -66,6 +77,12 @@ pub struct ObservedNode {
     /// The error of an agent that speaks another version of the protocol.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub other_version: Option<String>,
+    /// Names of the files in its directory of disks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disk_files: Vec<String>,
+    /// Whether its storage disk has been written to.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_pool: bool,
 }
 
 /// Clients of the running nodes' agents, which keep their connections.
@@ -87,15 +104,7 @@ pub async fn observe(
         network.as_ref().is_some_and(|n| stead_machine::network::observe(n).is_some_and(|s| s.ready));
     let mut nodes = BTreeMap::new();
     for name in layout.existing_nodes()? {
-        let dir = layout.node(&name);
-        let node = ObservedNode {
-            running: supervise::observe(&dir),
-            machine: files::read_json(&dir.join("machine.json")).unwrap_or_default(),
-            spec: files::read_json(&layout.node_spec_dir(&name).join("node.json")).unwrap_or_default(),
-            status: None,
-            unlinked: false,
-            other_version: None,
-        };
+        let node = ObservedNode::from_files(layout, &name);
         nodes.insert(name, node);
     }
     note_unlinked(&mut nodes).await?;
@@ -160,6 +169,7 @@ async fn note_unlinked(nodes: &mut BTreeMap<NodeName, ObservedNode>) -> Result<(
 pub(crate) async fn settled(
     layout: &Layout,
     record: &Record,
+    desired: &Desired,
     operator: &Identity,
     events: &Events,
 ) -> Result<Observed, ClusterError> {
@@ -171,10 +181,91 @@ pub(crate) async fn settled(
     }
     observed.members.clone_from(&record.members);
     observed.leaving.clone_from(&record.leaving);
+    if state_disk::has_pools(record.engine)
+        && !observed.members.is_empty()
+        && plan::plan(desired, &observed).abandoned(&observed).next().is_some()
+    {
+        observed.records = records(&observed, record, &agents).await;
+    }
     Ok(observed)
 }
 
+/// The instances and custom volumes of all members, from the first online member.
+async fn records(observed: &Observed, record: &Record, agents: &Agents) -> Option<Vec<Deletion>> {
+    let is_online = |node: &&NodeName| {
+        observed
+            .nodes
+            .get(*node)
+            .is_some_and(|seen| seen.is_up() && seen.engine().is_some_and(crate::health::is_online))
+    };
+    let agent = agents.get(observed.members.iter().find(is_online)?)?;
+    let records = Records::read(agent, record.engine.facts()?).await.ok()?;
+    let address = |node: &NodeName| Some(observed.nodes.get(node)?.spec.as_ref()?.engine.as_ref()?.address);
+    Some(observed.members.iter().flat_map(|node| records.of(node, address(node))).collect())
+}
+
+/// Names of the files in a node's directory of disks, sorted.
+pub(crate) fn disk_files(layout: &Layout, node: &NodeName) -> Vec<String> {
+    let entries = std::fs::read_dir(layout.node(node).join("disks")).into_iter().flatten().flatten();
+    let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    names.sort();
+    names
+}
+
+/// Whether a disk file exists and is more than one hole.
+fn has_data(file: &std::path::Path) -> bool {
+    match std::fs::File::open(file) {
+        Ok(file) => rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(0)) != Err(rustix::io::Errno::NXIO),
+        Err(e) => e.kind() != std::io::ErrorKind::NotFound,
+    }
+}
+
 impl ObservedNode {
+    /// The state of a node as far as its files and its lock show it.
+    pub(crate) fn from_files(layout: &Layout, name: &NodeName) -> Self {
+        let dir = layout.node(name);
+        let mut node = Self {
+            running: supervise::observe(&dir),
+            machine: files::read_json(&dir.join("machine.json")).unwrap_or_default(),
+            spec: files::read_json(&layout.node_spec_dir(name).join("node.json")).unwrap_or_default(),
+            disk_files: disk_files(layout, name),
+            ..Self::default()
+        };
+        let engine = node.spec.as_ref().and_then(|spec| spec.engine.as_ref());
+        let storage =
+            engine.filter(|engine| state_disk::has_pools(engine.kind)).and_then(|e| e.storage_disk.as_ref());
+        node.has_pool = storage.is_some_and(|disk| has_data(&dir.join("disks").join(format!("{disk}.raw"))));
+        if let Some(disk) = save_state::pending(layout, name) {
+            // The next command that changes the cluster finishes saving its state, and stops it.
+            node.running.iter_mut().for_each(|state| state.phase = MachinePhase::Stopping);
+            node.machine.iter_mut().for_each(|machine| machine.disks.push(disk.clone()));
+        }
+        node
+    }
+    /// Whether it was last started with a data disk. A saved cluster has no `machine.json`: there, a node whose only disk is
+    /// its pool has none.
+    pub(crate) fn has_data_disk(&self) -> bool {
+        match &self.machine {
+            Some(machine) => state_disk::data_disk(machine).is_some(),
+            None => !self.has_pool || self.disk_files.len() > 1,
+        }
+    }
+    /// Its disks, including those that the cluster file no longer has.
+    pub(crate) fn disks(&self, node: &NodeName) -> Vec<Deletion> {
+        let attached =
+            self.machine.iter().flat_map(|m| &m.disks).filter_map(|d| d.path.file_name()?.to_str());
+        let files: BTreeSet<&str> = attached.chain(self.disk_files.iter().map(String::as_str)).collect();
+        let disk = |file: &str| {
+            let name = file.strip_suffix(".raw").unwrap_or(file).to_owned();
+            Deletion { node: node.clone(), kind: DeletionKind::Disk, name }
+        };
+        files.into_iter().map(disk).collect()
+    }
+    /// Whether it is shutting down or rebooting, or has been told to.
+    pub fn is_stopping(&self) -> bool {
+        self.status.as_ref().is_some_and(|s| s.phase == NodePhase::Stopping)
+            || self.running.as_ref().is_some_and(|s| s.phase == MachinePhase::Stopping)
+    }
     /// Whether its machine runs, has its links, and is not known to be ending.
     pub fn is_up(&self) -> bool {
         let stopping = self.status.as_ref().is_some_and(|s| s.phase == NodePhase::Stopping);

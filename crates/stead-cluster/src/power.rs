@@ -2,9 +2,14 @@
 //!
 //! A node comes back as it was last started: nothing is planned, and its engine is not asked. `up` starts stopped nodes, too.
 
+pub mod losses;
+
 use crate::{
-    ClusterError, Events, Host, Layout, Record, bare, down, files, health, identities, machines,
-    plan::StopHow, remote, wait::Watch,
+    ClusterError, Events, Host, Layout, Record, bare, down, files, health, identities,
+    machines::{self, save_state},
+    plan::StopHow,
+    remote,
+    wait::Watch,
 };
 use futures_util::future::join_all;
 use stead_files::Lock;
@@ -24,6 +29,8 @@ pub enum Power {
     On,
     /// They are killed and start again.
     Reset,
+    /// They stop cleanly and start again.
+    Restart,
 }
 
 /// Switches nodes, all at the same time; returns when they have stopped, or their services run.
@@ -45,13 +52,24 @@ pub async fn switch(
         match power {
             Power::Off(how) => stop(&layout, node, how, events).await,
             Power::On => start(host, &layout, node, events).await,
-            Power::Reset => {
-                stop(&layout, node, StopHow::Kill, events).await?;
+            Power::Reset | Power::Restart => {
+                let how = if power == Power::Reset { StopHow::Kill } else { StopHow::Clean };
+                stop(&layout, node, how, events).await?;
                 start(host, &layout, node, events).await
             }
         }
     });
     ClusterError::all(join_all(switched).await.into_iter().filter_map(Result::err).collect())
+}
+
+/// Whether a reboot would lose state that [`Power::Restart`] keeps: the node must get its data disk first.
+///
+/// # Errors
+/// A newer Stead wrote the cluster's files.
+pub fn needs_data_disk(host: &Host, cluster: &ClusterName, node: &NodeName) -> Result<bool, ClusterError> {
+    let layout = host.layout(cluster);
+    crate::formats::check_cluster(&layout)?;
+    Ok(save_state::needed(&layout, node).is_some())
 }
 
 /// The files and the lock of a cluster whose network runs.
@@ -75,7 +93,10 @@ async fn stop(layout: &Layout, node: &NodeName, how: StopHow, events: &Events) -
     let dir = layout.node(node);
     events.node(node, "stopping", "");
     match how {
-        StopHow::Clean => machines::stop(&dir, node, down::agent(layout, node).as_ref()).await?,
+        StopHow::Clean | StopHow::SaveState => match save_state::needed(layout, node) {
+            Some(disk) => save_state::and_stop(layout, node, &disk).await?,
+            None => machines::stop(&dir, node, down::agent(layout, node).as_ref()).await?,
+        },
         StopHow::Kill => machines::kill(&dir, node).await?,
     }
     // A machine on a remote outlives a supervisor that was killed, or cut off.

@@ -9,10 +9,10 @@ use crate::{
     execute::{Setback, World},
     files, health,
     identities::Pki,
-    machines,
+    machines::{self, save_state, state_disk},
     members::{self, Joining, Peer, Removal},
     observe::{self, Agents, Observed},
-    plan::{Action, StopHow},
+    plan::{Action, Deletion, StopHow},
     prepare::Prepared,
     remote,
     starts::Starts,
@@ -43,6 +43,8 @@ pub(crate) struct Site {
     /// Agents of the wanted nodes, with their connections, which are kept until the machine is restarted.
     agents: Mutex<BTreeMap<NodeName, Client>>,
     starts: Starts,
+    /// What the current plan lists as deleted. No step deletes any other instance or volume.
+    deletes: Vec<Deletion>,
 }
 
 impl Site {
@@ -60,6 +62,7 @@ impl Site {
             pki,
             desired,
             backend_why,
+            deletes: Vec::new(),
         }
     }
 
@@ -124,6 +127,10 @@ impl Site {
         let dir = self.layout.node(node);
         match how {
             StopHow::Kill => machines::kill(&dir, node).await,
+            StopHow::SaveState => match state_disk::data_disk(&self.desired(node)?.machine) {
+                Some(disk) => save_state::and_stop(&self.layout, node, disk).await,
+                None => Err(ClusterError::Program { node: node.clone(), why: "it has no data disk".into() }),
+            },
             StopHow::Clean => {
                 // An unwanted node is ended by its supervisor's signal.
                 let agent = self.agent(node).await.ok();
@@ -152,6 +159,11 @@ impl Site {
             Removal::Force => "removing by force",
         };
         self.events.node(node, "stopping", format!("{what}, through {through}"));
+        if how == Removal::Force {
+            let (agent, spec_dir) = (self.agent(through).await?, self.layout.node_spec_dir(node));
+            let through = Peer { machine: &self.desired(through)?.machine, agent: &agent };
+            members::require_empty(node, &spec_dir, through, self.engine).await?;
+        }
         {
             let mut record = self.record.lock().await;
             record.leaving.insert(node.clone(), through.clone());
@@ -213,7 +225,8 @@ impl Site {
             Action::Join { through, anew, worker, .. } => {
                 let (way, machine) = (self.agent(through).await?, &self.desired(through)?.machine);
                 let through = Peer { machine, agent: &way };
-                let how = Joining { engine: self.engine, anew: *anew, worker: *worker };
+                let how =
+                    Joining { engine: self.engine, anew: *anew, worker: *worker, deletes: &self.deletes };
                 let status = members::join(&watch(&quiet), through, how, &self.events).await?;
                 self.remember(node, &status).await?;
             }
@@ -231,8 +244,10 @@ impl Site {
         let watches: Vec<Watch<'_>> =
             agents.iter().map(|(machine, agent)| Watch::new(machine, agent, &quiet)).collect();
         let all = join_all(watches.iter().map(members::well)).await;
+        let statuses: Vec<NodeStatus> = all.iter().flatten().cloned().collect();
         ClusterError::all(all.into_iter().filter_map(Result::err).collect())?;
         let peers: Vec<Peer<'_>> = agents.iter().map(|(machine, agent)| Peer { machine, agent }).collect();
+        members::forwarding(&peers, &statuses, self.engine).await;
         members::steady(&peers).await
     }
 
@@ -274,12 +289,20 @@ impl Site {
 
 impl World for Site {
     async fn look(&mut self) -> Result<Observed, ClusterError> {
-        observe::settled(&self.layout, &*self.record.lock().await, &self.pki.operator, &self.events).await
+        observe::settled(
+            &self.layout,
+            &*self.record.lock().await,
+            &self.desired,
+            &self.pki.operator,
+            &self.events,
+        )
+        .await
     }
 
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
         let initialises = plan.initialises();
         self.starts.reset();
+        self.deletes.clone_from(&plan.deletes);
         {
             let mut record = self.record.lock().await;
             if initialises.is_some() {

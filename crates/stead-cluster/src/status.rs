@@ -4,6 +4,7 @@ use crate::{
     ClusterError, Host, Record,
     health::word,
     identities,
+    machines::state_disk,
     observe::{self, Agents, ObservedNode},
 };
 use serde::Serialize;
@@ -70,7 +71,7 @@ pub struct NodeLine {
 pub struct EngineLine {
     /// Its kind.
     pub kind: EngineKind,
-    /// `none`, `unknown`, or the agent's value: `starting`, `waiting`, `forming`, `online`, `offline`, `evacuated`,
+    /// `none`, `unknown`, `stopping`, or the agent's value: `starting`, `waiting`, `forming`, `online`, `offline`, `evacuated`,
     /// `failed`.
     pub state: String,
     /// The node's part, where nodes have different ones.
@@ -120,6 +121,7 @@ pub async fn status_through(
     // A connection to each node.
     stead_os::origin::allow_files();
     let layout = host.layout(cluster);
+    crate::formats::check_cluster(&layout)?;
     let record = Record::require(&layout)?;
     let operator = identities::operator(&layout).ok();
     let (observed, agents) = observe::observe(&layout, operator.as_ref(), known).await?;
@@ -143,7 +145,9 @@ pub async fn status_through(
         let seen = observed.nodes.get(&resolved.name);
         let agent = seen.and_then(|o| o.status.clone());
         let running = seen.is_some_and(|o| o.running.is_some());
+        let stopping = seen.is_some_and(ObservedNode::is_stopping);
         let phase = match (&agent, running) {
+            _ if stopping => "stopping".to_owned(),
             (Some(s), _) => word(&s.phase),
             (None, true) => "unreachable".to_owned(),
             (None, false) => "stopped".to_owned(),
@@ -153,10 +157,16 @@ pub async fn status_through(
         let engine = if stands_by { EngineKind::None } else { record.engine };
         let state = match agent.as_ref().and_then(|s| s.engine.as_ref()) {
             _ if engine.is_none() => "none".to_owned(),
+            // The agent's last observation is from before the stop.
+            _ if stopping => "stopping".to_owned(),
             Some(e) => word(&e.state),
             None => "unknown".to_owned(),
         };
         warnings.extend(seen.and_then(|o| o.other_version.clone()));
+        let in_memory = |o: &ObservedNode| state_disk::missing(o.machine.as_ref()?, o.spec.as_ref()?);
+        if running && !stopping && seen.and_then(in_memory).is_some() {
+            warnings.push(state_disk::warning(cluster, &resolved.name, engine));
+        }
         let absence = seen.and_then(|o| o.running.as_ref()?.absence.as_ref());
         warnings.extend(absence.map(|absence| format!("{}: {}", resolved.name, absence.why)));
         if let Some(s) = &agent {
@@ -184,9 +194,10 @@ pub async fn status_through(
     }
     warnings.extend(unmet.iter().map(|(text, nodes)| format!("{}: {text}", some(nodes))));
     let mut instances = Vec::new();
-    let online = nodes.iter().filter(|n| n.engine.part != Some(Part::Worker)).find(|n| {
-        n.agent.as_ref().and_then(|s| s.engine.as_ref()).is_some_and(|e| e.state == EngineState::Online)
-    });
+    let online =
+        nodes.iter().filter(|n| n.engine.part != Some(Part::Worker) && n.phase != "stopping").find(|n| {
+            n.agent.as_ref().and_then(|s| s.engine.as_ref()).is_some_and(|e| e.state == EngineState::Online)
+        });
     if let Some(agent) = online.and_then(|n| agents.get(&n.name)) {
         match tokio::time::timeout(LIST_TIMEOUT, agent.instances()).await {
             Ok(Ok(list)) => instances = list,

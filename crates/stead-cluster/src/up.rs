@@ -2,9 +2,10 @@
 
 use crate::{
     ClusterError, Events, Host, Plan, Record, down, execute, lab,
+    machines::state_disk,
     observe::{self, Agents},
     plan::{Action, Step, StepId},
-    prepare::{self, prepare},
+    prepare::{self, Prepared},
     site::Site,
 };
 use serde::Serialize;
@@ -31,14 +32,28 @@ pub struct UpReport {
     pub agents: Agents,
 }
 
+/// Prepares the request, and gives nodes their automatic data disks.
+async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Prepared, ClusterError> {
+    let mut prepared = prepare::prepare(host, request, events).await?;
+    state_disk::add(&mut prepared.desired);
+    Ok(prepared)
+}
+
 /// The plan for this request; only the image store's layer cache changes.
 ///
 /// # Errors
 /// The request is impossible, or the state cannot be read.
 pub async fn dry_run(host: &Host, request: UpRequest, events: &Events) -> Result<Plan, ClusterError> {
+    crate::formats::check_cluster(&host.layout(&request.spec.name))?;
     let prepared = prepare(host, request, events).await?;
-    let observed =
-        observe::settled(&prepared.layout, &prepared.record, &prepared.pki.operator, events).await?;
+    let observed = observe::settled(
+        &prepared.layout,
+        &prepared.record,
+        &prepared.desired,
+        &prepared.pki.operator,
+        events,
+    )
+    .await?;
     execute::planned(&prepared.desired, &observed)
 }
 
@@ -95,7 +110,7 @@ pub async fn renew_together(
         let action = Action::AwaitAgent { node: node.clone() };
         steps.push(Step { id: answers, action, after: vec![start] });
     }
-    let plan = Plan { cluster: cluster.clone(), engine, steps, warnings: Vec::new() };
+    let plan = Plan::new(cluster.clone(), engine, steps);
     let mut site = Site::new(host, prepared, events);
     execute::World::begin(&mut site, &plan).await?;
     let stopped = down::stop_cleanly(&layout, nodes).await;

@@ -48,6 +48,13 @@ pub struct EngineFacts {
     pub stop_seconds: u32,
 }
 
+/// Directory below that of Incus or LXD. It exists while the node recovers a pool whose database it has lost.
+pub const RECOVERY_DIRECTORY: &str = "stead-recovery";
+/// Appended to a node's name, it names the placeholder member that owns the node's records while the node rejoins.
+pub const PARKED_SUFFIX: &str = ".recovering";
+/// The tables of the cluster's database whose rows describe data in a member's pools.
+pub const RECORD_TABLES: [&str; 3] = ["instances", "storage_volumes", "storage_buckets"];
+
 /// What containers, VMs as instances, and their firewall need.
 const INSTANCE_MODULES: &[&str] =
     &["bridge", "veth", "tun", "nf_tables", "nft_chain_nat", "vhost_net", "vhost_vsock", "loop"];

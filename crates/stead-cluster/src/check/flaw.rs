@@ -52,6 +52,15 @@ pub enum Flaw {
     /// A machine that could be stopped cleanly is killed.
     #[error("step {step} kills {node}, which has data to lose")]
     KillsData { step: StepId, node: NodeName },
+    /// State in memory is not saved, or a node without such state is asked to save it.
+    #[error("step {step} must save the state of {node} if, and only if, that state is in memory")]
+    SavesWrongly { step: StepId, node: NodeName },
+    /// Something is deleted without being listed.
+    #[error("the plan deletes {what} on {node} and does not list it")]
+    DeletesUnlisted { node: NodeName, what: String },
+    /// The list of deletions has an entry that no step deletes.
+    #[error("the plan lists {what} on {node} as deleted, but no step deletes it")]
+    ListedNotDeleted { node: NodeName, what: String },
     /// Two clusters would be formed.
     #[error("step {step} initialises the engine's cluster a second time")]
     InitialisesTwice { step: StepId },

@@ -14,13 +14,16 @@
 //! and a cluster survives in them alone. Members are drained before a restart.
 
 use super::{
+    deletions,
     steps::{Action, NetworkChange, Plan, Step, StepId, StopHow},
+    summary,
     view::{Standing, View, is_worker},
 };
 use crate::{
     bystanders,
     desired::Desired,
     health,
+    machines::state_disk,
     observe::{Observed, ObservedNode},
 };
 use std::collections::BTreeMap;
@@ -28,24 +31,22 @@ use stead_model::{NodeName, agent::EngineState, node::EngineRole};
 
 /// Makes the plan that leads from the observed to the desired state.
 pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
-    match bystanders::apart(desired, observed) {
+    let mut plan = match bystanders::apart(desired, observed) {
         None => plan_of(desired, observed),
         Some(((members, seen), (others, others_seen))) => {
             let mut plan = plan_of(&members, &seen);
             plan.append(plan_of(&others, &others_seen));
             plan
         }
-    }
+    };
+    plan.deletes = deletions::of(&plan, observed);
+    plan.summary = summary::of(&plan, desired, observed);
+    plan
 }
 
 fn plan_of(desired: &Desired, observed: &Observed) -> Plan {
     let views: Vec<View<'_>> = desired.nodes.iter().map(|want| View::new(want, observed)).collect();
-    let mut plan = Plan {
-        cluster: desired.network.cluster.clone(),
-        engine: desired.engine,
-        steps: Vec::new(),
-        warnings: Vec::new(),
-    };
+    let mut plan = Plan::new(desired.network.cluster.clone(), desired.engine, Vec::new());
     let network = network_change(desired, observed).map(|change| plan.push(Action::Network { change }, &[]));
     let quorum = views.iter().any(|v| v.standing == Standing::Online && !v.is_worker());
     let with_state = views.iter().filter(|v| !v.is_worker()).count();
@@ -54,6 +55,7 @@ fn plan_of(desired: &Desired, observed: &Observed) -> Plan {
         maker.without_engine();
     } else if maker.views.iter().any(|v| v.survives(with_state)) {
         maker.on_what_survives();
+        maker.warn_of_state_in_memory();
     } else {
         maker.anew();
     }
@@ -134,11 +136,17 @@ impl<'a> Maker<'a> {
     /// Adds a warning about state that a restart loses.
     fn warn_of_loss(&mut self, at: usize) {
         let (view, engine) = (&self.views[at], self.plan.engine);
-        if !view.keeps_state {
+        if !view.keeps_state && view.engine() != Some(EngineState::Waiting) {
             self.plan.warnings.push(format!(
                 "{} has no disk of role data: the restart loses its {engine} state",
                 view.name()
             ));
+        }
+    }
+    /// Names the members that stay as they are, with their engine's state in memory.
+    fn warn_of_state_in_memory(&mut self) {
+        for view in self.views.iter().filter(|view| view.saves_state && view.is_kept()) {
+            self.plan.warnings.push(state_disk::warning(&self.plan.cluster, view.name(), self.plan.engine));
         }
     }
     /// As [`Self::restart`], for a node that is not up: a machine that is ending ends cleanly first.
@@ -172,7 +180,13 @@ impl<'a> Maker<'a> {
     /// No member has kept the state of the engine's cluster, so the first node forms a new one.
     fn anew(&mut self) {
         let engine = self.plan.engine;
-        if !self.observed.members.is_empty() {
+        let has_pool = |view: &View<'_>| view.seen.is_some_and(|seen| seen.has_pool);
+        if !self.observed.members.is_empty() && self.views.iter().any(has_pool) {
+            self.plan.warnings.push(format!(
+                "no member kept the state of {engine}: a new cluster is formed, and the instances on storage disks are imported; \
+                 profiles, projects, networks, images and trusted clients are lost"
+            ));
+        } else if !self.observed.members.is_empty() {
             self.plan.warnings.push(format!(
                 "no member kept the state of {engine}: a new, empty cluster is formed (give nodes a disk of role data to keep it)"
             ));
@@ -254,7 +268,7 @@ impl<'a> Maker<'a> {
                 };
                 let how = match view.standing {
                     Standing::Stranger => how_to_stop(view.keeps_state),
-                    _ => StopHow::Clean,
+                    _ => clean_stop(view),
                 };
                 if why.is_some() {
                     self.warn_of_loss(at);
@@ -397,7 +411,7 @@ impl<'a> Maker<'a> {
             self.push(drain, after)
         });
         let after = drained.map_or(after.to_vec(), |drained| vec![drained]);
-        let started = self.restart_after(at, StopHow::Clean, why, false, &after);
+        let started = self.restart_after(at, clean_stop(&self.views[at]), why, false, &after);
         let mut answers = self.push(Action::AwaitAgent { node: node.clone() }, &[started]);
         if drains && keeps_state && !by_hand {
             let uncordon = Action::Readmit { node: node.clone(), through: helper, drained: true };
@@ -544,6 +558,11 @@ impl<'a> Maker<'a> {
 fn is_drained(views: &[View<'_>], at: usize) -> bool {
     let others = views.iter().enumerate().filter(|(other, _)| *other != at);
     views[at].standing == Standing::Online && others.into_iter().any(|(_, other)| other.takes_work())
+}
+
+/// How a member of a surviving cluster is stopped.
+fn clean_stop(view: &View<'_>) -> StopHow {
+    if view.saves_state { StopHow::SaveState } else { StopHow::Clean }
 }
 
 fn how_to_stop(keeps_state: bool) -> StopHow {

@@ -1,5 +1,6 @@
 //! The steps of a plan.
 
+use super::{deletions::Deletion, summary::Summary};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use stead_model::{ClusterName, EngineKind, NodeName};
@@ -15,6 +16,12 @@ pub struct Plan {
     pub steps: Vec<Step>,
     /// Warnings for the operator.
     pub warnings: Vec<String>,
+    /// Everything that the steps delete.
+    #[serde(default)]
+    pub deletes: Vec<Deletion>,
+    /// The outcome for the network and for each node.
+    #[serde(flatten)]
+    pub summary: Summary,
 }
 
 /// Number of a step in its plan, from 1.
@@ -168,6 +175,9 @@ pub enum NetworkChange {
 pub enum StopHow {
     /// Its services end in order; what is left after the deadline is killed.
     Clean,
+    /// Cleanly, after the engine's state has been moved from the node's memory to its new data disk.
+    #[serde(rename = "save-state")]
+    SaveState,
     /// At once: nothing on it is needed any more.
     Kill,
 }
@@ -225,6 +235,17 @@ impl Action {
 }
 
 impl Plan {
+    /// A plan with these steps, which deletes nothing.
+    pub(crate) fn new(cluster: ClusterName, engine: EngineKind, steps: Vec<Step>) -> Self {
+        Self {
+            cluster,
+            engine,
+            steps,
+            warnings: Vec::new(),
+            deletes: Vec::new(),
+            summary: Summary::default(),
+        }
+    }
     /// Whether the plan only waits.
     pub fn is_empty(&self) -> bool {
         self.steps.iter().all(|s| s.action.only_waits())

@@ -1,10 +1,10 @@
 //! Plans for worlds built by hand; whole stories are in `scenarios`.
 
-use super::{Plan, plan};
+use super::{Deletion, DeletionKind, Plan, plan};
 use crate::{
     check::check,
     desired::Desired,
-    fixtures::{DATA, as_applied, name, try_want, want},
+    fixtures::{DATA, POOL, as_applied, name, try_want, want},
     observe::{Observed, ObservedNode},
 };
 use stead_machine::{Accelerator, MachinePhase};
@@ -136,6 +136,71 @@ fn an_unhealthy_member_is_restarted_without_waiting_for_it() {
       12  node3: wait until incus is online          after 9
       13  wait until all members are online at once  after 10-12
     ");
+}
+
+/// A cluster from examples/demo.yaml as earlier releases started it: with the engine's state in memory.
+fn with_state_in_memory(nodes: &[&str]) -> Observed {
+    let mut observed =
+        as_applied(&incus(&format!("nodes: {}\n{POOL}", nodes.len()), 7), EngineState::Online, nodes);
+    for seen in observed.nodes.values_mut() {
+        seen.machine.as_mut().unwrap().disks.retain(|disk| disk.serial == "pool");
+        seen.has_pool = true;
+    }
+    observed
+}
+
+#[test]
+fn state_in_memory_is_no_reason_for_a_restart_and_is_saved_at_the_next() {
+    let observed = with_state_in_memory(&["node1"]);
+    insta::assert_snapshot!(sound(&incus(&format!("nodes: 1\n{POOL}"), 7), &observed), @r"
+    cluster demo: nothing to do
+      warning: node1 keeps the state of incus in memory: `stead reboot demo node1` moves it to a disk
+    ");
+    insta::assert_snapshot!(sound(&incus(&format!("nodes: 1\n{POOL}"), 8), &observed), @r"
+    cluster demo:
+      1  node1: save its state to disk and stop (layers changed)
+      2  node1: start                                             after 1
+      3  node1: wait for its agent                                after 2
+      4  node1: wait until incus is online                        after 3
+      5  wait until all members are online at once                after 4
+    ");
+}
+
+#[test]
+fn instances_are_listed_as_deleted_only_without_a_pool() {
+    let mut observed = with_state_in_memory(&["node1", "node2", "node3"]);
+    let instance =
+        |node: &str, n: &str| Deletion { node: name(node), kind: DeletionKind::Instance, name: n.into() };
+    observed.records = Some(vec![instance("node1", "c1"), instance("node2", "c2")]);
+    (node(&mut observed, "node2").running, node(&mut observed, "node2").status) = (None, None);
+    let desired = incus(&format!("nodes: 2\n{POOL}"), 7);
+    let deletes = |observed: &Observed| Vec::from_iter(Deletion::by_node(&sound(&desired, observed).deletes));
+    assert_eq!(deletes(&observed), ["on node3: disk pool"]);
+    node(&mut observed, "node2").has_pool = false;
+    assert_eq!(deletes(&observed), ["on node2: instance c2", "on node3: disk pool"]);
+    observed.records = None;
+    assert_eq!(deletes(&observed)[0], "on node2: any instances and volumes (incus cannot list them)");
+}
+
+#[test]
+fn the_json_of_a_plan_has_network_nodes_and_removals() {
+    let keys = |plan: Plan| {
+        let all = serde_json::to_value(plan).unwrap();
+        serde_json::json!([all["network"], all["nodes"], all["removals"]])
+    };
+    let first = serde_json::json!(["make", [
+        { "name": "node1", "action": "start", "engine": "initialise" },
+        { "name": "node2", "action": "start", "engine": "join" },
+    ], []]);
+    assert_eq!(keys(sound(&incus("nodes: 2", 7), &Observed::default())), first);
+    let observed =
+        as_applied(&incus(&format!("nodes: 2\n{DATA}"), 7), EngineState::Online, &["node1", "node2"]);
+    let smaller = serde_json::json!([
+        "update",
+        [{ "name": "node1", "action": { "restart": { "why": ["layers changed"] } }, "engine": "member" }],
+        [{ "name": "node2", "member": true, "force": false }],
+    ]);
+    assert_eq!(keys(sound(&incus(&format!("nodes: 1\n{DATA}"), 8), &observed)), smaller);
 }
 
 #[test]

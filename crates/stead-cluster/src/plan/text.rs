@@ -1,6 +1,9 @@
 //! A plan for people: one line a step, with its number and the steps it waits for.
 
-use super::steps::{Action, NetworkChange, Plan, StepId, StopHow};
+use super::{
+    deletions::Deletion,
+    steps::{Action, NetworkChange, Plan, StepId, StopHow},
+};
 use std::fmt;
 use stead_model::{EngineKind, NodeName};
 
@@ -31,6 +34,7 @@ impl fmt::Display for Plan {
                 }
             }
         }
+        Deletion::by_node(&self.deletes).try_for_each(|line| writeln!(f, "  deletes {line}"))?;
         self.warnings.iter().try_for_each(|w| writeln!(f, "  warning: {w}"))
     }
 }
@@ -45,6 +49,7 @@ pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
         Action::Stop { node, how, why } => {
             let how = match how {
                 StopHow::Clean => "stop cleanly",
+                StopHow::SaveState => "save its state to disk and stop",
                 StopHow::Kill => "kill",
             };
             format!("{node}: {how} ({})", why.join(", "))

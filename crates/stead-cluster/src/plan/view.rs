@@ -2,6 +2,7 @@
 
 use crate::{
     desired::DesiredNode,
+    machines::state_disk,
     observe::{Observed, ObservedNode},
 };
 use std::collections::BTreeMap;
@@ -46,6 +47,8 @@ pub(super) struct View<'a> {
     pub(super) standing: Standing,
     /// Whether its engine's state survives a restart: on a disk that it should have and, if the node exists, has.
     pub(super) keeps_state: bool,
+    /// Whether that state is still in memory, and must be saved to the disk before a restart.
+    pub(super) saves_state: bool,
     /// How its machine differs from the desired one; `None` when it is not up.
     pub(super) changes: Option<Vec<String>>,
 }
@@ -55,10 +58,14 @@ impl<'a> View<'a> {
         let seen = observed.nodes.get(&want.machine.name);
         let up = seen.filter(|o| o.is_up());
         let state = seen.and_then(ObservedNode::engine);
-        let keeps_state = want.data_disk.as_ref().is_some_and(|disk| {
-            let machine = seen.and_then(|o| o.machine.as_ref());
-            machine.is_none_or(|m| m.disks.iter().any(|d| d.serial == *disk))
-        });
+        let has_disk = want.data_disk.is_some() && seen.is_none_or(ObservedNode::has_data_disk);
+        let saves_state = !has_disk
+            && state_disk::data_disk(&want.machine).is_some()
+            && want.spec.engine.as_ref().is_some_and(|engine| state_disk::has_pools(engine.kind))
+            && observed.members.contains(&want.machine.name)
+            && up.is_some()
+            && state != Some(EngineState::Waiting);
+        let keeps_state = has_disk || saves_state;
         let standing = if !observed.members.contains(&want.machine.name) {
             Standing::Stranger
         } else {
@@ -71,7 +78,7 @@ impl<'a> View<'a> {
                 (Some(_), _) => Standing::Unsure,
             }
         };
-        Self { want, seen, standing, keeps_state, changes: up.map(|o| changes(want, o)) }
+        Self { want, seen, standing, keeps_state, saves_state, changes: up.map(|o| changes(want, o)) }
     }
     pub(super) fn name(&self) -> &'a NodeName {
         &self.want.machine.name
@@ -115,7 +122,8 @@ impl<'a> View<'a> {
             _ if self.is_worker() => false,
             Standing::Online => self.is_kept() || self.keeps_state || nodes > 1,
             Standing::Unsure => self.is_kept() || self.keeps_state,
-            Standing::Offline => self.keeps_state,
+            // State in memory is of no use when the majority has lost its own.
+            Standing::Offline => self.keeps_state && !self.saves_state,
             Standing::Away => true,
             Standing::Lost | Standing::Stranger => false,
         }
@@ -138,7 +146,12 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
                 Ok(serde_json::Value::Object(fields)) => fields.into_iter().collect(),
                 _ => BTreeMap::new(),
             };
-            let (is, should) = (fields(m), fields(&desired.machine));
+            let mut wanted = desired.machine.clone();
+            if state_disk::data_disk(m).is_none() {
+                // A node gets the automatic disk when it restarts for another reason.
+                wanted.disks.retain(|disk| !state_disk::is_automatic(disk));
+            }
+            let (is, should) = (fields(m), fields(&wanted));
             let differs = |key: &&String| is.get(*key) != should.get(*key);
             let mut keys: Vec<&String> =
                 should.keys().chain(is.keys().filter(|k| !should.contains_key(*k))).collect();

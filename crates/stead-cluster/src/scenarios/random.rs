@@ -201,6 +201,18 @@ proptest! {
         }
     }
 
+    /// A plan that leaves out one of its deletions is refused.
+    #[test]
+    fn a_plan_that_hides_a_deletion_is_refused((desired, observed) in world()) {
+        let made = plan(&desired, &observed);
+        for at in 0..made.deletes.len() {
+            let mut broken = made.clone();
+            broken.deletes.remove(at);
+            let is_found = matches!(check(&broken, &desired, &observed), Err(Flaw::DeletesUnlisted { .. }));
+            prop_assert!(is_found, "{}", made);
+        }
+    }
+
     /// A plan in which a step lacks a necessary wait is refused.
     #[test]
     fn a_plan_that_does_not_wait_is_refused((desired, observed) in world()) {
@@ -274,6 +286,9 @@ proptest! {
                         refused(at, Action::Stop { node: node.clone(), how: StopHow::Kill, why })?;
                     }
                     refused(at, Action::Start { node, initialises: false })?;
+                }
+                Action::Stop { node, how: StopHow::SaveState, why } => {
+                    refused(at, Action::Stop { node, how: StopHow::Clean, why })?;
                 }
                 Action::Start { node, initialises } => {
                     if !desired.engine.is_none() {

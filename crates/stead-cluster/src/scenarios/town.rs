@@ -203,8 +203,7 @@ impl Town {
                 machine: Some(h.machine.clone()),
                 spec: Some(h.spec.clone()),
                 status: h.runs.then(|| status(node, engine)),
-                unlinked: false,
-                other_version: None,
+                ..ObservedNode::default()
             };
             (node.clone(), seen)
         });
@@ -214,6 +213,7 @@ impl Town {
             members: f.members.clone(),
             leaving: f.leaving.clone(),
             nodes: nodes.collect(),
+            records: Some(Vec::new()),
         }
     }
     /// Every existing node.
@@ -341,8 +341,13 @@ impl Town {
             }
             Action::Stop { node, how, .. } => {
                 let mut f = self.facts.borrow_mut();
-                if *how == StopHow::Clean {
+                if *how != StopHow::Kill {
                     f.hands_over(node);
+                }
+                if let (StopHow::SaveState, Some(house)) = (how, f.houses.get_mut(node)) {
+                    let want = self.desired.nodes.iter().find(|d| &d.machine.name == node).unwrap();
+                    house.machine.disks.clone_from(&want.machine.disks);
+                    house.keeps_state = true;
                 }
                 f.ends(node);
             }

@@ -10,6 +10,8 @@ use std::time::Instant;
 use stead_cluster::{
     ClusterError,
     down::{self, DownMode},
+    plan::Deletion,
+    power::losses,
 };
 use stead_model::ClusterName;
 
@@ -36,6 +38,13 @@ impl Run for Down {
         let began = Instant::now();
         let mode = if self.keep_disks { DownMode::KeepDisks } else { DownMode::Delete };
         let down = app.wait(async {
+            if self.keep_disks {
+                super::stop::warn_of_losses(app, cluster, &[], true).await;
+            } else {
+                for line in Deletion::by_node(&losses::of_down(&app.host, cluster).await) {
+                    app.output.note(format_args!("deleting {line}"));
+                }
+            }
             let (events, display) = progress::start(app);
             let result = down::down(&app.host, cluster, mode, &events).await;
             display.end(events).await;
@@ -59,6 +68,7 @@ fn all(app: &App) -> Result<Exit> {
     let mut failed = None;
     for cluster in super::up::wanted(app)? {
         let stopped = app.wait(async {
+            super::stop::warn_of_losses(app, &cluster, &[], true).await;
             let (events, display) = progress::start(app);
             let result = down::down(&app.host, &cluster, DownMode::UntilBoot, &events).await;
             display.end(events).await;

@@ -7,6 +7,7 @@ use crate::{
 };
 use clap::Args;
 use stead_cluster::{Record, observe};
+use stead_model::format::NewerFormat;
 
 /// List the clusters on this host.
 #[derive(Debug, Args)]
@@ -26,11 +27,18 @@ impl Run for Ls {
                 Ok(Some(record)) => record,
                 // It is being made, or its files were deleted by hand.
                 Ok(None) if layout.existing_nodes()?.is_empty() => continue,
+                Err(e) if NewerFormat::find(&e).is_some() => {
+                    rows.push(vec![name.to_string(), "?".into(), "unknown".into(), "-".into()]);
+                    list.push(serde_json::json!({ "name": name, "newer": true }));
+                    app.output.note(format!("warning: cluster {name}: {}", stead_cluster::error::chain(&e)));
+                    continue;
+                }
                 Ok(None) | Err(_) => {
                     rows.push(vec![name.to_string(), "?".into(), "damaged".into(), "-".into()]);
                     list.push(serde_json::json!({ "name": name, "damaged": true }));
                     app.output.note(format!(
-                        "warning: the record of cluster {name} is damaged: `stead down {name}` removes what there is of it"
+                        "warning: the record of cluster {name} is damaged or missing: repair or restore {}",
+                        layout.record().display()
                     ));
                     continue;
                 }

@@ -3,12 +3,15 @@
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
-    slots,
+    progress, slots,
 };
 use clap::Args;
 use std::time::{Duration, Instant};
 use stead_agent::Client;
-use stead_cluster::remote;
+use stead_cluster::{
+    power::{self, Power},
+    remote,
+};
 use stead_model::{
     ClusterName, Digest, ImageName,
     agent::{EngineState, NodePhase, StopRequest},
@@ -52,6 +55,20 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
     let client = remote::connect(&app.host, &args.cluster, &args.node)?;
     let back_within = remote::patience(&app.host, &args.cluster, &args.node)?;
     let node = remote::require_node(&app.host, &args.cluster, &args.node)?;
+    let names = [args.node.clone()];
+    if args.image.is_none() && power::needs_data_disk(&app.host, &args.cluster, &node)? {
+        // A reboot inside the machine cannot attach a disk.
+        app.output.note(format_args!("{node} keeps its engine's state in memory: moving it to a data disk"));
+        let began = Instant::now();
+        let (events, display) = progress::start(app);
+        let result = power::switch(&app.host, &args.cluster, &names, Power::Restart, &events).await;
+        display.end(events).await;
+        result?;
+        let seconds = began.elapsed().as_secs_f64();
+        app.output.print(format!("node {node} is running again, after {seconds:.1} s\n"))?;
+        return Ok(Exit::SUCCESS);
+    }
+    super::stop::warn_of_losses(app, &args.cluster, &names, true).await;
     let mut before = client.status().await?.boot_id;
     let tried = match &args.image {
         Some(image) => Some(send(app, &client, image).await?),

@@ -10,7 +10,7 @@ use stead_cluster::power::Power;
 
 /// Kill nodes and start them again, as their reset button would: also those that hang.
 ///
-/// A member of an engine's cluster needs a disk of role `data` to be one afterwards; without it, `stead up FILE` lets it join again.
+/// Disks are kept. A node without a disk loses its instances, which are named first; `stead up FILE` lets it join again.
 #[derive(Debug, Args)]
 pub struct Reset {
     #[command(flatten)]

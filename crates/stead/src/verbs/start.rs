@@ -10,7 +10,7 @@ use stead_cluster::power::Power;
 
 /// Start stopped nodes of a cluster, as they were.
 ///
-/// A member of an engine's cluster needs a disk of role `data` to be one afterwards; without it, `stead up FILE` lets it join again.
+/// A node without a disk has lost its engine's state; `stead up FILE` lets it join again.
 #[derive(Debug, Args)]
 pub struct Start {
     #[command(flatten)]

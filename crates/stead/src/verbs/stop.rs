@@ -9,7 +9,7 @@ use clap::Args;
 use std::time::Instant;
 use stead_cluster::{
     plan::StopHow,
-    power::{self, Power},
+    power::{self, Power, losses},
 };
 use stead_model::ClusterName;
 
@@ -41,10 +41,21 @@ impl Run for Stop {
     }
 }
 
+/// Names what these nodes lose when they stop; all nodes if `names` is empty.
+pub async fn warn_of_losses(app: &App, cluster: &ClusterName, names: &[String], clean: bool) {
+    for warning in losses::of_stop(&app.host, cluster, names, clean).await {
+        app.output.note(format_args!("warning: {warning}"));
+    }
+}
+
 impl Nodes {
     pub fn switch(&self, app: &App, power: Power) -> Result<Exit> {
         let began = Instant::now();
         app.wait(async {
+            if power != Power::On {
+                let clean = !matches!(power, Power::Reset | Power::Off(StopHow::Kill));
+                warn_of_losses(app, &self.cluster, &self.names, clean).await;
+            }
             let (events, display) = progress::start(app);
             let result = power::switch(&app.host, &self.cluster, &self.names, power, &events).await;
             display.end(events).await;

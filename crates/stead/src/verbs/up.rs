@@ -146,7 +146,9 @@ async fn dry_run(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
 async fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
     let host = &app.host;
     let cluster = request.spec.name.clone();
-    let is_new = Record::load(&host.layout(&cluster)).is_ok_and(|r| r.is_none());
+    // Disks may exist without a record, and an interruption must not delete them.
+    let layout = host.layout(&cluster);
+    let is_new = Record::load(&layout).is_ok_and(|r| r.is_none()) && layout.existing_nodes()?.is_empty();
     let (events, display) = progress::start(app);
     let result = tokio::select! {
         result = cluster::up(host, request, &events) => Some(result),

@@ -1,5 +1,7 @@
 //! Real engines: Incus and LXD nodes with instances from our own image, in namespaces.
 
+mod state;
+
 use crate::common::{World, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;

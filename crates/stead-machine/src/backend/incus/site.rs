@@ -152,9 +152,9 @@ impl<'a> Site<'a> {
     pub(super) async fn launch(&self, spec: &MachineSpec, network: &HostNetworkSpec) -> Result<()> {
         let name = objects::instance_name(spec);
         if self.instance(&name).await?.is_some_and(|there| !self.owns(&there.config, &name)) {
-            return Err(self.refused(format!(
-                "instance {name} is not this cluster's: give the cluster another name, or delete the instance"
-            )));
+            return Err(
+                self.refused(format!("instance {name} is not this cluster's: give the cluster another name"))
+            );
         }
         // Machines take turns: what they share is made once, and each is placed where the others are known.
         let turn = self.turn().await?;

@@ -83,6 +83,19 @@ impl Incus {
         let _ = fs::remove_file(&path);
     }
 
+    /// Starts the instances of a recovered pool that were running: the daemon did not know them when it started.
+    pub(super) async fn start_recovered(&self) {
+        self.recovered.notified().await;
+        let Ok((member, all)) = self.instances_here().await else { return };
+        let autostarts = |i: &Instance| {
+            i.location == member
+                && i.expanded_config.get("boot.autostart").is_some_and(|value| value == "true")
+        };
+        for instance in all.iter().filter(|i| autostarts(i) || is_missed(i, &member, &BTreeSet::new())) {
+            self.start_again(&id(instance)).await;
+        }
+    }
+
     async fn instances_here(&self) -> Result<(String, Vec<Instance>), stead_incus::Error> {
         let member = self.ask_server().await?.environment.server_name;
         Ok((member, self.client.instances().await?))
@@ -93,7 +106,7 @@ impl Incus {
         self.handle.note(
             EventKind::Engine,
             match started {
-                Ok(()) => format!("engine: {name} runs again, which its daemon had left out"),
+                Ok(()) => format!("engine: {name} was running before, and has been started again"),
                 Err(e) => format!("engine: {name} ran before, and does not start: {}", chain(&e)),
             },
         );

@@ -35,11 +35,12 @@ impl Incus {
     fn attached_device(&self) -> Result<Option<PathBuf>, IncusError> {
         match (&self.spec.storage_disk, self.device()) {
             (Some(serial), None) => Err(IncusError::NoDisk(serial.clone())),
-            (_, device) => Ok(device),
+            // During a recovery the engine must not format or wipe it.
+            (_, device) => Ok(device.filter(|_| self.recovery_source().is_none())),
         }
     }
     fn wanted(&self, server: &Server, device: Option<&Path>) -> Result<Preseed, IncusError> {
-        let source = device.map(|d| d.to_string_lossy().into_owned());
+        let source = self.recovery_source().or(device).map(|d| d.to_string_lossy().into_owned());
         let readings = Readings::of(self.client.dialect(), &server.environment.server_version);
         Ok(preseed::wanted(&self.spec, source.as_deref(), readings)?)
     }
@@ -99,6 +100,8 @@ impl Incus {
 
     async fn settle(&self, patience: &mut Duration) -> Result<(), IncusError> {
         let _forming = self.forming.lock().await;
+        let version = self.journal.check_version();
+        version.map_err(|source| IncusError::Journal { directory: self.directory.clone(), source })?;
         while self.is_unfinished() {
             let watch = async {
                 match self.journal.read() {
@@ -296,7 +299,7 @@ impl Incus {
 
     /// Removes the remains of an earlier attempt that would prevent a join.
     async fn clear_way(&self, server: &Server) -> Result<(), IncusError> {
-        let device = self.device();
+        let device = self.attached_device()?;
         let observed = act::observe(&self.client, server, device.as_deref(), &self.directory)
             .await
             .map_err(step("look at the engine"))?;

@@ -238,7 +238,7 @@ async fn unpend(client: &Client, name: &str) -> Result<(), IncusError> {
 const IN_A_MOMENT: [&str; 2] = ["database is locked", "isn't ready yet"];
 
 /// Retries what the engine does not wait for itself.
-async fn patiently<T, A: Future<Output = Result<T, Error>>>(ask: impl Fn() -> A) -> Result<T, Error> {
+pub async fn patiently<T, A: Future<Output = Result<T, Error>>>(ask: impl Fn() -> A) -> Result<T, Error> {
     const TRIES: u32 = 20;
     const PAUSE: Duration = Duration::from_millis(250);
     let mut tries = 1;

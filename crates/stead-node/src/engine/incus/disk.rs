@@ -40,6 +40,8 @@ pub enum Content {
     },
     /// A btrfs filesystem whose mkfs was interrupted, so it was never used.
     HalfMade,
+    /// The data disk of a node, or a disk that is mounted or has a mounted partition.
+    System,
     /// Anything else.
     Other,
 }
@@ -83,7 +85,20 @@ pub fn probe(device: &Path) -> io::Result<Content> {
     file.seek(SeekFrom::Start(length - tail.len() as u64))?;
     file.read_exact(&mut tail)?;
     let blank = head.iter().chain(&tail).all(|b| *b == 0);
-    Ok(if blank { Content::Blank } else { Content::Other })
+    Ok(match blank {
+        true => Content::Blank,
+        false if is_system_disk(device) => Content::System,
+        false => Content::Other,
+    })
+}
+
+/// Whether the node itself depends on the device. Linux refuses an exclusive open of a block device that is in use.
+fn is_system_disk(device: &Path) -> bool {
+    use crate::disks::probe::Content::Filesystem;
+    let exclusive =
+        OpenOptions::new().read(true).custom_flags(rustix::fs::OFlags::EXCL.bits() as i32).open(device);
+    exclusive.is_err_and(|e| e.kind() == io::ErrorKind::ResourceBusy)
+        || matches!(crate::disks::look(device), Ok(Filesystem { label, .. }) if label == stead_model::node::DATA_LABEL)
 }
 
 /// UUID of the btrfs filesystem on the device, if any. Reads 4 KiB.
@@ -170,7 +185,7 @@ pub fn has_no_data(device: &Path, scratch: &Path) -> io::Result<bool> {
     loop {
         let found = match probe(device)? {
             Content::Blank | Content::HalfMade => return Ok(true),
-            Content::Other => return Ok(false),
+            Content::Other | Content::System => return Ok(false),
             Content::Btrfs { .. } => is_unused_pool(device, scratch),
         };
         match found {
@@ -256,6 +271,22 @@ mod tests {
         assert_eq!(btrfs_uuid(&file), None);
         wipe_signatures(&mut disk, 200 << 20).unwrap();
         assert_eq!(probe(&file).unwrap(), Content::Blank);
+    }
+
+    #[test]
+    fn a_data_disk_is_not_mistaken_for_foreign_data() {
+        let dir = tempfile::tempdir().unwrap();
+        for (label, content) in [(stead_model::node::DATA_LABEL, Content::System), ("photos", Content::Other)]
+        {
+            let file = dir.path().join(label);
+            File::create(&file).unwrap().set_len(16 << 20).unwrap();
+            let made = std::process::Command::new("mkfs.ext4").args(["-q", "-L", label]).arg(&file).status();
+            if !made.is_ok_and(|s| s.success()) {
+                println!("SKIP a_data_disk_is_not_mistaken_for_foreign_data: mkfs.ext4 is not installed");
+                return;
+            }
+            assert_eq!(probe(&file).unwrap(), content);
+        }
     }
 
     #[test]

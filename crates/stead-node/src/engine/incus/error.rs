@@ -46,6 +46,15 @@ pub enum IncusError {
     /// The storage disk is missing.
     #[error("storage disk {0:?} is not attached")]
     NoDisk(String),
+    /// The pool on the storage disk cannot be put back into use. Its data is unchanged.
+    #[error("cannot recover the pool on storage disk {device}")]
+    Recovery {
+        /// The storage disk.
+        device: PathBuf,
+        /// The failed operation's error.
+        #[source]
+        source: std::io::Error,
+    },
     /// The token is malformed.
     #[error("cannot read the join token")]
     Token(#[from] stead_incus::token::TokenError),
@@ -66,7 +75,9 @@ pub enum IncusError {
         sign: String,
     },
     /// Its name belongs to a member that does not answer but is not empty.
-    #[error("{member:?} is a member that does not answer and still has {holds}: remove it first")]
+    #[error(
+        "{member:?} is a member that does not answer and still has {holds}: start it; removing it by force would delete the records of its instances"
+    )]
     StaleMember {
         /// Its name.
         member: String,

@@ -6,6 +6,7 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
+use stead_model::format::{self, Format, FormatError, Stored};
 
 /// Name of the file in the engine's directory.
 const FILE: &str = "stead-bootstrap.json";
@@ -41,6 +42,10 @@ struct Content {
     phase: Phase,
 }
 
+impl Stored for Content {
+    const FORMAT: Format = Format::implicit("bootstrap journal");
+}
+
 impl Journal {
     /// The journal of the engine with its state in `directory`.
     pub fn new(directory: &Path) -> Self {
@@ -50,9 +55,21 @@ impl Journal {
     /// ever replaced atomically: nothing may then count as unused, so it means [`Phase::Member`].
     pub fn read(&self) -> Phase {
         match fs::read(self.directory.join(FILE)) {
-            Ok(bytes) => serde_json::from_slice::<Content>(&bytes).map_or(Phase::Member, |c| c.phase),
+            Ok(bytes) => format::decode::<Content>(&bytes).map_or(Phase::Member, |c| c.phase),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Phase::Fresh,
             Err(_) => Phase::Member,
+        }
+    }
+    /// Refuses a file that the node of a newer image wrote.
+    ///
+    /// # Errors
+    /// The file has a newer format.
+    pub fn check_version(&self) -> io::Result<()> {
+        match fs::read(self.directory.join(FILE)).map(|bytes| format::decode::<Content>(&bytes)) {
+            Ok(Err(FormatError::Newer(newer))) => {
+                Err(io::Error::other(format!("{newer}, and rebuild the image")))
+            }
+            _ => Ok(()),
         }
     }
     /// Notes that the first start is still to come, if so; to be called while the engine does not run.
@@ -68,6 +85,7 @@ impl Journal {
     /// # Errors
     /// Those of writing, renaming and syncing.
     pub fn write(&self, phase: Phase) -> io::Result<()> {
+        self.check_version()?;
         files::replace(&self.directory.join(FILE), &serde_json::to_vec(&Content { phase })?)
     }
 }
@@ -94,5 +112,8 @@ mod tests {
         }
         fs::write(dir.path().join(FILE), "{").unwrap();
         assert_eq!(journal.read(), Phase::Member);
+        fs::write(dir.path().join(FILE), r#"{"schema":2,"phase":"starting"}"#).unwrap();
+        assert_eq!(journal.read(), Phase::Member);
+        assert!(journal.write(Phase::Removed).unwrap_err().to_string().contains("upgrade Stead"));
     }
 }

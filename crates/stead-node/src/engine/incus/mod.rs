@@ -20,6 +20,7 @@ mod leave;
 mod plan;
 mod preseed;
 mod pressure;
+mod recovery;
 mod reset;
 mod rest;
 mod scalars;
@@ -47,7 +48,7 @@ use stead_model::{
     node::EngineSpec,
 };
 use tokio::{
-    sync::Mutex as AsyncMutex,
+    sync::{Mutex as AsyncMutex, Notify},
     time::{Instant, sleep, timeout},
 };
 
@@ -111,6 +112,8 @@ pub struct Incus {
     resting: AsyncMutex<()>,
     /// Whether they have been.
     has_rested: AtomicBool,
+    /// Signalled when the instances of a recovered pool can be started.
+    recovered: Notify,
 }
 
 impl Incus {
@@ -149,6 +152,7 @@ impl Incus {
             removing: AsyncMutex::new(()),
             resting: AsyncMutex::new(()),
             has_rested: AtomicBool::new(false),
+            recovered: Notify::new(),
         }))
     }
 
@@ -156,6 +160,9 @@ impl Incus {
     fn make_ready(&self) {
         if let Err(e) = self.begin_anew_if_cut_short() {
             self.handle.warn(format!("engine: cannot prepare the first start: {}", chain(&e)));
+        }
+        if let Err(e) = self.prepare_recovery() {
+            self.handle.warn(format!("engine: cannot check the storage disk for a pool to recover: {e}"));
         }
         if let Err(e) = certificate::ensure(&self.directory, self.node.as_str()) {
             // The engine then makes its own.
@@ -174,7 +181,7 @@ impl Incus {
     async fn run(&self) {
         let work = async {
             self.bootstrap().await;
-            tokio::join!(self.watch(), self.keep_memory_free(), self.run_again());
+            tokio::join!(self.watch(), self.keep_memory_free(), self.run_again(), self.start_recovered());
         };
         tokio::select! {
             () = work => {}
@@ -343,7 +350,7 @@ impl Incus {
             self.write_journal(Phase::Member).await?;
             self.handle.note(EventKind::Engine, "engine: a member and online");
         }
-        Ok(())
+        self.finish_recovery().await
     }
 
     async fn was_removed(&self) -> Result<(), IncusError> {
@@ -385,12 +392,16 @@ impl Incus {
 
     async fn look_at_member(&self) {
         match self.own_member().await {
-            Ok(m) if is_online(&m) => {
-                if let Err(e) = self.joined().await {
-                    self.handle.warn(chain(&e));
+            Ok(m) if is_online(&m) => match self.joined().await {
+                // Its instances would have no files.
+                Err(e) if self.recovery_source().is_some() => self.set(EngineState::Failed, Some(chain(&e))),
+                joined => {
+                    if let Err(e) = joined {
+                        self.handle.warn(chain(&e));
+                    }
+                    self.set_member(EngineState::Online, &m);
                 }
-                self.set_member(EngineState::Online, &m);
-            }
+            },
             Ok(m) if m.status == "Evacuated" => self.set_member(EngineState::Evacuated, &m),
             Ok(m) => self.set(EngineState::Offline, Some(m.message).filter(|s| !s.is_empty())),
             Err(e) => self.set(EngineState::Offline, Some(chain(&e))),

@@ -74,12 +74,17 @@ pub struct Observed {
 pub enum PlanError {
     /// The disk has other data.
     #[error(
-        "storage disk {0} contains something other than a pool of this engine: wipe it (wipefs -a) if it is not needed"
+        "storage disk {0} contains something other than a pool of this engine, and was left unchanged: name a blank disk for the pool in the cluster file"
     )]
     DiskForeign(PathBuf),
+    /// The node itself uses the disk.
+    #[error(
+        "storage disk {0} holds this node's state or system, and was left unchanged: name another disk for the pool in the cluster file"
+    )]
+    DiskOfNode(PathBuf),
     /// A pool with contents that this engine does not know.
     #[error(
-        "storage disk {0} contains a pool with data that this engine does not know: recover it (admin recover) or wipe it (wipefs -a)"
+        "storage disk {0} contains a pool with data that this engine does not know, and was left unchanged: name a blank disk for the pool in the cluster file"
     )]
     DiskInUse(PathBuf),
     /// Files in the directory of a pool that this engine does not know.
@@ -176,6 +181,7 @@ fn make_blank(disk: &Disk, unused: bool, steps: &mut Vec<Step>) -> Result<(), Pl
         Content::HalfMade => steps.push(Step::WipeDisk { device: disk.device.clone() }),
         Content::Btrfs { .. } if unused => steps.push(Step::WipeDisk { device: disk.device.clone() }),
         Content::Btrfs { .. } => return Err(PlanError::DiskInUse(disk.device.clone())),
+        Content::System => return Err(PlanError::DiskOfNode(disk.device.clone())),
         Content::Other => return Err(PlanError::DiskForeign(disk.device.clone())),
     }
     Ok(())

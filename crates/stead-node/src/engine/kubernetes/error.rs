@@ -105,7 +105,7 @@ pub enum KubernetesError {
         free_mib: u64,
     },
     /// There is a database that this node has not made.
-    #[error("{directory} has a database of another cluster: move it away, or remove it if nobody needs it")]
+    #[error("{directory} has a database of another cluster: move it to another directory")]
     Occupied {
         /// Where.
         directory: PathBuf,

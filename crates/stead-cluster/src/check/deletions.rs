@@ -1,0 +1,52 @@
+//! Checks that a plan lists exactly what its steps delete. Works node by node, and shares no code with the planner.
+
+use super::Flaw;
+use crate::{
+    observe::Observed,
+    plan::{Action, Deletion, DeletionKind, Plan},
+};
+use std::collections::BTreeSet;
+use stead_model::{EngineKind, NodeName};
+
+pub(super) fn check(plan: &Plan, observed: &Observed) -> Result<(), Flaw> {
+    let (mut deleted, mut joining, mut replaced) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut new_cluster = false;
+    for step in &plan.steps {
+        match &step.action {
+            Action::Delete { node } => drop(deleted.insert(node)),
+            Action::Initialise { node } => new_cluster |= joining.insert(node),
+            Action::Join { node, anew: true, .. } => drop((joining.insert(node), replaced.insert(node))),
+            Action::Join { node, .. } => drop(joining.insert(node)),
+            _ => {}
+        }
+    }
+    let loses_instances = |node: &&NodeName| {
+        let has_pool = observed.nodes.get(*node).is_some_and(|seen| seen.has_pool);
+        match new_cluster {
+            true => deleted.contains(node) || (joining.contains(node) && !has_pool),
+            false => replaced.contains(node) && !has_pool,
+        }
+    };
+    let mut expected = BTreeSet::new();
+    for (node, seen) in observed.nodes.iter().filter(|(node, _)| deleted.contains(node)) {
+        expected.extend(seen.disks(node));
+    }
+    if matches!(plan.engine, EngineKind::Incus | EngineKind::Lxd) {
+        for node in observed.members.iter().filter(loses_instances) {
+            let Some(records) = &observed.records else {
+                let name = plan.engine.to_string();
+                expected.insert(Deletion { node: node.clone(), kind: DeletionKind::AllInstances, name });
+                continue;
+            };
+            expected.extend(records.iter().filter(|record| record.node == *node).cloned());
+        }
+    }
+    let listed: BTreeSet<Deletion> = plan.deletes.iter().cloned().collect();
+    if let Some(one) = expected.difference(&listed).next() {
+        return Err(Flaw::DeletesUnlisted { node: one.node.clone(), what: one.to_string() });
+    }
+    match listed.difference(&expected).next() {
+        Some(one) => Err(Flaw::ListedNotDeleted { node: one.node.clone(), what: one.to_string() }),
+        None => Ok(()),
+    }
+}

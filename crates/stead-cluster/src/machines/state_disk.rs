@@ -1,0 +1,112 @@
+//! The automatic data disk: a node of Incus or LXD that has any disk also gets a disk for the engine's state.
+//!
+//! Instances in a pool are useless without the engine's database, so both must survive a reboot. The disk has the serial
+//! that every node image mounts as its data disk. It therefore works with every pool driver and with older images.
+
+use crate::{ClusterError, desired::Desired, files};
+use std::{fs, path::Path};
+use stead_machine::{MachineSpec, spec::MachineDisk};
+use stead_model::{Bytes, ClusterName, EngineKind, NodeName, NodeSpec, cluster::DATA_SERIAL};
+
+/// File name in the node's `disks` directory. A disk name in a cluster file cannot contain a dot.
+pub(crate) const FILE: &str = "state.auto.raw";
+/// Smallest size. The file is sparse; the engine also stores images and backups there.
+const MIN_SIZE: Bytes = Bytes::gib(8);
+
+/// Whether the engine runs instances that are stored in pools.
+pub(crate) fn has_pools(engine: EngineKind) -> bool {
+    !engine.is_none() && !engine.has_control_planes()
+}
+
+/// The machine's data disk, whether automatic or from the cluster file.
+pub(crate) fn data_disk(machine: &MachineSpec) -> Option<&MachineDisk> {
+    machine.disks.iter().find(|disk| disk.serial == DATA_SERIAL)
+}
+
+/// Whether Stead added this disk, and not the cluster file.
+pub(crate) fn is_automatic(disk: &MachineDisk) -> bool {
+    disk.path.ends_with(FILE)
+}
+
+/// The automatic disk that this machine should have and lacks.
+pub(crate) fn missing(machine: &MachineSpec, spec: &NodeSpec) -> Option<MachineDisk> {
+    let runs_instances = spec.engine.as_ref().is_some_and(|engine| has_pools(engine.kind));
+    if !runs_instances || machine.hosting.is_some() || data_disk(machine).is_some() {
+        return None;
+    }
+    let largest = machine.disks.iter().map(|disk| disk.size.0).max()?;
+    Some(MachineDisk {
+        serial: DATA_SERIAL.to_owned(),
+        path: machine.dir.join("disks").join(FILE),
+        size: Bytes(largest.max(MIN_SIZE.0)),
+    })
+}
+
+/// The warning about a running member that lacks its automatic disk.
+pub(crate) fn warning(cluster: &ClusterName, node: &NodeName, engine: EngineKind) -> String {
+    format!(
+        "{node} keeps the state of {engine} in memory: `stead reboot {cluster} {node}` moves it to a disk"
+    )
+}
+
+/// Adds the automatic disk to every node that needs it.
+pub(crate) fn add(desired: &mut Desired) {
+    for node in &mut desired.nodes {
+        if let Some(disk) = missing(&node.machine, &node.spec) {
+            node.data_disk = Some(disk.serial.clone());
+            node.machine.disks.push(disk);
+        }
+    }
+}
+
+/// The previous file of the data disk, when the cluster file has added, renamed or removed its own data disk. That file
+/// now also has the new name; the caller removes the old name once `machine.json` has the new one.
+///
+/// # Errors
+/// The file cannot be linked.
+pub(super) fn follow_rename(new: &MachineSpec) -> Result<Option<std::path::PathBuf>, ClusterError> {
+    let Some(disk) = data_disk(new) else { return Ok(None) };
+    let last: Option<MachineSpec> = files::read_json(&new.dir.join("machine.json")).unwrap_or_default();
+    // Relative to the current directory of disks: the state directory may have been moved.
+    let name = last.as_ref().and_then(data_disk).and_then(|disk| disk.path.file_name());
+    let old = new.dir.join("disks").join(name.map_or(Path::new(FILE), Path::new));
+    if new.disks.iter().any(|disk| disk.path == old) || !old.exists() || disk.path.exists() {
+        return Ok(None);
+    }
+    fs::hard_link(&old, &disk.path).map_err(ClusterError::file("rename", &old))?;
+    Ok(Some(old))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{DATA, POOL, want};
+
+    #[test]
+    fn only_nodes_with_pools_and_disks_get_one() {
+        let automatic = |yaml: &str, engine| {
+            let node = want(&format!("nodes: 1\n{yaml}"), 1, engine).nodes.remove(0);
+            assert_eq!(node.data_disk.is_some(), data_disk(&node.machine).is_some());
+            node.machine.disks.iter().any(is_automatic)
+        };
+        assert!(automatic(POOL, EngineKind::Incus) && automatic(POOL, EngineKind::Lxd));
+        assert!(automatic("machine: {disks: [{name: lvm, size: 1GiB}]}", EngineKind::Incus));
+        assert!(!automatic("", EngineKind::Incus) && !automatic(DATA, EngineKind::Incus));
+        assert!(!automatic(POOL, EngineKind::None) && !automatic(POOL, EngineKind::Kubernetes));
+    }
+
+    #[test]
+    fn a_data_disk_that_is_added_to_the_file_takes_over_the_state() {
+        let dir = tempfile::tempdir().unwrap();
+        let disks = dir.path().join("disks");
+        fs::create_dir(&disks).unwrap();
+        fs::write(disks.join(FILE), "state").unwrap();
+        let mut new = want(&format!("nodes: 1\n{DATA}"), 1, EngineKind::Incus).nodes.remove(0).machine;
+        new.dir = dir.path().to_owned();
+        new.disks[0].path = disks.join("data.raw");
+        assert_eq!(follow_rename(&new).unwrap(), Some(disks.join(FILE)));
+        assert_eq!(fs::read_to_string(&new.disks[0].path).unwrap(), "state");
+        // An existing disk is never replaced.
+        assert_eq!(follow_rename(&new).unwrap(), None);
+    }
+}

@@ -1,0 +1,101 @@
+//! What a command without a plan is about to destroy: `reboot`, `stop`, `reset` and `down`.
+
+use crate::{
+    Host, Layout, Record, down, files,
+    machines::state_disk,
+    members::{self, records::Records},
+    observe::ObservedNode,
+    plan::{Deletion, DeletionKind},
+};
+use futures_util::future::select_ok;
+use std::time::Duration;
+use stead_machine::supervise;
+use stead_model::{ClusterName, NodeName};
+
+/// The command must not wait long for a cluster that has no quorum.
+const LIST_TIMEOUT: Duration = Duration::from_secs(4);
+/// Members that are asked at once; the first answer counts.
+const ASKED: usize = 2;
+
+/// Warnings about nodes that keep their engine's state in memory and are about to stop. `clean`: they are not killed.
+/// Empty `nodes` means all.
+pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean: bool) -> Vec<String> {
+    let layout = host.layout(cluster);
+    let Ok(Some(record)) = Record::load(&layout) else { return Vec::new() };
+    let engine = record.engine;
+    let is_meant = |node: &&NodeName| nodes.is_empty() || nodes.iter().any(|name| name == node.as_str());
+    let (mut warnings, mut diskless) = (Vec::new(), Vec::new());
+    for node in record.members.iter().filter(is_meant) {
+        let seen = ObservedNode::from_files(&layout, node);
+        let (Some(_), Some(machine), Some(spec)) = (&seen.running, &seen.machine, &seen.spec) else {
+            continue;
+        };
+        if state_disk::data_disk(machine).is_some() || (clean && state_disk::missing(machine, spec).is_some())
+        {
+            continue;
+        }
+        if !state_disk::has_pools(engine) {
+            warnings
+                .push(format!("{node} has no data disk: it loses its {engine} state and its local volumes"));
+        } else if seen.has_pool {
+            warnings.push(format!(
+                "{node} loses its {engine} state, which is in memory; its instances stay on its storage disk, and `stead up FILE` \
+                 recovers them with an image built by this version of Stead"
+            ));
+        } else {
+            diskless.push(node.clone());
+        }
+    }
+    let lost = instances(&layout, &record, &diskless).await;
+    for node in &diskless {
+        let own = Deletion::list(lost.iter().filter(|lost| lost.node == *node));
+        let own = if own.is_empty() { own } else { format!(", and {own}") };
+        warnings.push(format!("{node} has no disk: it loses its {engine} state{own}"));
+    }
+    warnings
+}
+
+/// The instances, volumes and disks that `down` deletes, sorted.
+pub async fn of_down(host: &Host, cluster: &ClusterName) -> Vec<Deletion> {
+    let layout = host.layout(cluster);
+    let mut found = Vec::new();
+    if let Ok(Some(record)) = Record::load(&layout) {
+        found = instances(&layout, &record, &Vec::from_iter(record.members.iter().cloned())).await;
+    }
+    for node in layout.existing_nodes().unwrap_or_default() {
+        let machine = files::read_json(&layout.node(&node).join("machine.json")).unwrap_or_default();
+        let disk_files = crate::observe::disk_files(&layout, &node);
+        found.extend(ObservedNode { machine, disk_files, ..ObservedNode::default() }.disks(&node));
+    }
+    found.sort();
+    found
+}
+
+/// The instances and volumes of these members.
+async fn instances(layout: &Layout, record: &Record, nodes: &[NodeName]) -> Vec<Deletion> {
+    let engine = record.engine.facts().filter(|_| state_disk::has_pools(record.engine) && !nodes.is_empty());
+    let Some(engine) = engine else { return Vec::new() };
+    let mut running: Vec<&NodeName> =
+        record.members.iter().filter(|node| supervise::observe(&layout.node(node)).is_some()).collect();
+    // A node that is reset may hang, so the others are asked first.
+    running.sort_by_key(|node| nodes.contains(node));
+    let agents: Vec<_> =
+        running.into_iter().filter_map(|node| down::agent(layout, node)).take(ASKED).collect();
+    let mut records = None;
+    if !agents.is_empty() {
+        let first = select_ok(agents.iter().map(|agent| Box::pin(Records::read(agent, engine))));
+        records =
+            tokio::time::timeout(LIST_TIMEOUT, first).await.ok().and_then(Result::ok).map(|found| found.0);
+    }
+    let of_node = |node: &NodeName| match &records {
+        Some(records) => records.of(node, members::engine_address(&layout.node_spec_dir(node))),
+        None => {
+            vec![Deletion {
+                node: node.clone(),
+                kind: DeletionKind::AllInstances,
+                name: record.engine.to_string(),
+            }]
+        }
+    };
+    nodes.iter().flat_map(of_node).collect()
+}

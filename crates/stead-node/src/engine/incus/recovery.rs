@@ -1,0 +1,218 @@
+//! Recovers the instances in the storage disk's pool after the node has lost the engine's state.
+//!
+//! The engine formats a disk when it creates a pool, and cannot adopt an existing pool in a cluster. So it is given an
+//! empty subvolume of that disk, and never the device. Once the node is a member:
+//!
+//! 1. the pool's source is changed to the whole filesystem, which is mounted in place of the subvolume;
+//! 2. the records that `stead up` moved to a placeholder member are moved back;
+//! 3. instances without a record are imported from their `backup.yaml`, as `admin recover` does.
+//!
+//! [`RECOVERY_DIRECTORY`] exists until this is done. Every step can be repeated, and none deletes data.
+
+use super::{Incus, IncusError, cluster::patiently, disk, engine, journal::Phase, preseed, reset};
+use crate::{blocking::blocking, chain, mounts};
+use rustix::mount::{UnmountFlags, unmount};
+use serde_json::{Value, json};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use stead_incus::{Dialect, Request, requests};
+use stead_model::{
+    agent::EventKind,
+    engine::{PARKED_SUFFIX, RECORD_TABLES, RECOVERY_DIRECTORY},
+};
+
+/// The pool on the storage disk, which is also the label of its filesystem.
+const POOL: &str = "default";
+/// Where the pool is mounted during the recovery.
+const MOUNT: &str = "/run/stead/recovery";
+/// The empty subvolume that the engine creates and uses as its pool at first.
+const PLACEHOLDER: &str = "/run/stead/recovery/.stead-recovery";
+/// The engine's default options.
+const MOUNT_OPTIONS: &str = "user_subvol_rm_allowed";
+/// The engine reads the `backup.yaml` of every instance.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
+
+impl Incus {
+    fn marker(&self) -> PathBuf {
+        self.directory.join(RECOVERY_DIRECTORY)
+    }
+
+    /// The source for the engine's pool while a recovery is in progress.
+    pub(super) fn recovery_source(&self) -> Option<&'static Path> {
+        self.marker().exists().then_some(Path::new(PLACEHOLDER))
+    }
+
+    /// Begins or resumes a recovery if the storage disk has a pool with data that the engine does not know. Call it
+    /// before the daemon starts. Blocks.
+    pub(super) fn prepare_recovery(&self) -> io::Result<()> {
+        let Some(device) = self.device() else { return Ok(()) };
+        let is_new = matches!(self.journal.read(), Phase::Fresh | Phase::Starting);
+        if !self.marker().exists() {
+            let is_pool =
+                matches!(disk::probe(&device)?, disk::Content::Btrfs { label, .. } if label == POOL);
+            let has_database = self.directory.join("database").exists();
+            if !is_new || has_database || !is_pool || !self.uses_generated_pool() {
+                return Ok(());
+            }
+            if disk::has_no_data(&device, &self.directory)? {
+                return Ok(());
+            }
+        }
+        fs::create_dir_all(MOUNT)?;
+        mounts::mount_filesystem(&device.to_string_lossy(), Path::new(MOUNT), "btrfs", &[], MOUNT_OPTIONS)?;
+        if !["containers", "custom", "images"].iter().all(|name| Path::new(MOUNT).join(name).is_dir()) {
+            // Another program's filesystem: bootstrap reports it.
+            return Ok(unmount(MOUNT, UnmountFlags::empty())?);
+        }
+        self.handle.note(
+            EventKind::Engine,
+            "engine: the storage disk has a pool with data, which will be recovered",
+        );
+        fs::create_dir_all(self.marker())
+    }
+
+    /// Whether the preseed leaves the source of the pool to Stead, and names no device itself: the engine would format it.
+    fn uses_generated_pool(&self) -> bool {
+        let merged =
+            preseed::merge(preseed::generated(&self.spec, Some(PLACEHOLDER)), self.spec.preseed.clone());
+        let pools = merged["storage_pools"].as_array().map_or(&[][..], Vec::as_slice);
+        let source = |pool: &Value| pool["config"]["source"].as_str().unwrap_or_default().to_owned();
+        let own = self.device().and_then(|device| fs::canonicalize(device).ok());
+        pools.iter().any(|pool| pool["name"] == POOL && source(pool) == PLACEHOLDER)
+            && !pools.iter().any(|pool| fs::canonicalize(source(pool)).ok() == own)
+    }
+
+    /// Completes a recovery, if there is one. The node must be an online member.
+    pub(super) async fn finish_recovery(&self) -> Result<(), IncusError> {
+        let Some(device) = self.recovery_source().and_then(|_| self.device()) else { return Ok(()) };
+        let failed = |source| IncusError::Recovery { device: device.clone(), source };
+        let uuid = disk::btrfs_uuid(&device).ok_or_else(|| failed(io::ErrorKind::InvalidData.into()))?;
+        let member = self.ask_server().await.map_err(engine("look at this member"))?.environment.server_name;
+        let own = format!("(SELECT id FROM nodes WHERE name='{}')", member.replace('\'', "''"));
+        self.sql(&format!(
+            "UPDATE storage_pools_config SET value='{uuid}' WHERE value='{PLACEHOLDER}' AND node_id={own}"
+        ))
+        .await?;
+        let (directory, dialect, disk) = (self.directory.clone(), self.client.dialect(), device.clone());
+        blocking(move || mount_pool(&disk, &directory).and_then(|()| link_instances(&directory, dialect)))
+            .await
+            .map_err(failed)?;
+        self.take_back_records(&own).await?;
+        if let Err(why) = self.import_unknown().await {
+            let admin = if dialect == Dialect::Lxd { "lxd" } else { "incus admin" };
+            self.handle.warn_unmet(format!(
+                "some instances in pool {POOL} are intact but not imported: {why}; fix this, then run `{admin} recover` on this node"
+            ));
+        }
+        let marker = self.marker();
+        let cleaned = blocking(move || {
+            // It has only empty directories. The removal stops at the first file.
+            let _ = reset::remove_pool(Path::new(PLACEHOLDER));
+            let _ = unmount(MOUNT, UnmountFlags::DETACH);
+            fs::remove_dir(marker)
+        });
+        cleaned.await.map_err(failed)?;
+        self.handle.note(EventKind::Engine, "engine: the pool on the storage disk is recovered");
+        self.recovered.notify_one();
+        Ok(())
+    }
+
+    /// Moves the records from the placeholder member to the member with the id `own`, then deletes the placeholder.
+    async fn take_back_records(&self, own: &str) -> Result<(), IncusError> {
+        let parked = format!("name='{}{PARKED_SUFFIX}'", self.node);
+        let tables = self.sql("SELECT name FROM sqlite_master WHERE type='table'").await?;
+        let tables = tables.pointer("/Results/0/rows").and_then(Value::as_array).cloned().unwrap_or_default();
+        // LXD 5.0 has no buckets.
+        for table in RECORD_TABLES
+            .iter()
+            .filter(|table| **table != "storage_buckets" || tables.contains(&json!([table])))
+        {
+            self.sql(&format!(
+                "UPDATE {table} SET node_id={own} WHERE node_id IN (SELECT id FROM nodes WHERE {parked})"
+            ))
+            .await?;
+        }
+        self.sql(&format!("DELETE FROM nodes WHERE {parked}")).await.map(drop)
+    }
+
+    /// Imports the instances and volumes of the pool that have no record.
+    async fn import_unknown(&self) -> Result<(), String> {
+        let call = async |action: &str| {
+            let pools = json!({ "pools": [{ "name": POOL, "driver": "btrfs" }] });
+            let request = Request::post(format!("/internal/recover/{action}"), &pools).within(IMPORT_TIMEOUT);
+            patiently(|| self.client.fetch::<Value>(&request)).await.map_err(|e| chain(&e))
+        };
+        let found = call("validate").await?;
+        let list = |key: &str| found[key].as_array().map_or(&[][..], Vec::as_slice);
+        let missing: Vec<&str> = list("DependencyErrors").iter().filter_map(Value::as_str).collect();
+        if !missing.is_empty() {
+            return Err(format!("the cluster lacks {}", missing.join(", ")));
+        }
+        if !list("UnknownVolumes").is_empty() {
+            call("import").await?;
+        }
+        Ok(())
+    }
+
+    async fn sql(&self, query: &str) -> Result<Value, IncusError> {
+        let request = requests::server::sql("global", query);
+        patiently(|| self.client.fetch(&request)).await.map_err(engine("recover the records of the pool"))
+    }
+}
+
+/// Mounts the whole filesystem as the engine's pool, in place of the placeholder.
+fn mount_pool(device: &Path, directory: &Path) -> io::Result<()> {
+    let target = directory.join("storage-pools").join(POOL);
+    loop {
+        match mounts::current().iter().rfind(|mount| mount.at == target) {
+            Some(mount) if mount.root == Path::new("/") => return Ok(()),
+            Some(_) => unmount(&target, UnmountFlags::DETACH)?,
+            None => break,
+        }
+    }
+    fs::create_dir_all(&target)?;
+    mounts::mount_filesystem(&device.to_string_lossy(), &target, "btrfs", &[], MOUNT_OPTIONS)
+}
+
+/// Creates the links from the engine's directory to each instance in the pool (`ensureInstanceSymlink` in both engines).
+fn link_instances(directory: &Path, dialect: Dialect) -> io::Result<()> {
+    for kind in ["containers", "containers-snapshots", "virtual-machines", "virtual-machines-snapshots"] {
+        let is_lxd_snapshot = kind == "containers-snapshots" && dialect == Dialect::Lxd;
+        let links = directory.join(if is_lxd_snapshot { "snapshots" } else { kind });
+        for instance in reset::entries(&directory.join("storage-pools").join(POOL).join(kind)) {
+            fs::create_dir_all(&links)?;
+            match std::os::unix::fs::symlink(&instance, links.join(instance.file_name().unwrap_or_default()))
+            {
+                Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instances_and_snapshots_get_the_links_of_their_engine() {
+        for (dialect, snapshots) in [(Dialect::Incus, "containers-snapshots"), (Dialect::Lxd, "snapshots")] {
+            let dir = tempfile::tempdir().unwrap();
+            let pool = dir.path().join("storage-pools/default");
+            fs::create_dir_all(pool.join("containers/shop_db")).unwrap();
+            fs::create_dir_all(pool.join("containers-snapshots/shop_db/snap0")).unwrap();
+            for _ in 0..2 {
+                link_instances(dir.path(), dialect).unwrap();
+            }
+            assert_eq!(
+                fs::read_link(dir.path().join("containers/shop_db")).unwrap(),
+                pool.join("containers/shop_db")
+            );
+            assert!(dir.path().join(snapshots).join("shop_db/snap0").is_dir());
+        }
+    }
+}

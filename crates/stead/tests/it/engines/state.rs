@@ -1,0 +1,158 @@
+//! Nodes with a storage disk and no data disk, as in examples/demo.yaml, keep their instances.
+
+use crate::common::{World, eventually};
+use serde_json::Value;
+use std::{fs, process::Stdio};
+use stead_testkit::host::lacks_time;
+
+/// Two nodes, and the container `c1` on node2 with a file in it.
+struct Lab {
+    w: World,
+    name: &'static str,
+    client: &'static str,
+    file: String,
+}
+
+impl Lab {
+    fn new(test: &str, name: &'static str, image: &str, client: &'static str) -> Option<Self> {
+        let w = World::new(test, &[image, "debian-12"])?;
+        fs::create_dir_all(w.state.join("overlay/etc")).unwrap();
+        fs::write(w.state.join("overlay/etc/motd"), "one\n").unwrap();
+        let machine = "{backend: namespace, disks: [{name: pool, size: 4GiB, role: storage}]}";
+        let text =
+            format!("name: {name}\nimage: {image}\nnodes: 2\nmachine: {machine}\noverlays: [overlay]\n");
+        let lab = Self { file: w.file(name, &text), w, name, client };
+        lab.up();
+        let shown: Value =
+            serde_json::from_str(&lab.w.ok(&["image", "show", "debian-12", "--json"])).unwrap();
+        for part in ["metadata", "rootfs"] {
+            let path = shown["paths"][part].as_str().unwrap();
+            lab.w.ok(&["cp", path, &format!("{name}/node1:/root")]);
+            let copy = format!("/root/{}", path.rsplit('/').next().unwrap());
+            lab.w.exec(name, "node1", &["mv", &copy, &format!("/root/{part}")]);
+        }
+        lab.run("image import /root/metadata /root/rootfs --alias debian-12");
+        lab.run("launch debian-12 c1 --target node2 --config user.note=mine");
+        lab.run("storage volume create default extra --target node2");
+        lab.w.exec(name, "node1", &[client, "exec", "c1", "--", "sh", "-c", "echo kept >/root/file && sync"]);
+        Some(lab)
+    }
+
+    fn up(&self) -> String {
+        self.w.ok(&["up", &self.file])
+    }
+
+    fn run(&self, arguments: &str) -> String {
+        let command: Vec<&str> = [self.client].into_iter().chain(arguments.split(' ')).collect();
+        self.w.exec(self.name, "node1", &command)
+    }
+
+    #[track_caller]
+    fn is_intact(&self, after: &str) {
+        let read =
+            ["exec", "-T", self.name, "node1", "--", self.client, "exec", "c1", "--", "cat", "/root/file"];
+        eventually(&format!("c1 runs with its file after {after}"), || {
+            self.w.stead(&read).stdout == "kept\n"
+        });
+        assert_eq!(self.run("config get c1 user.note"), "mine\n", "{after}");
+        assert!(self.run("storage volume show default extra --target node2").contains("location: node2"));
+    }
+
+    /// Restarts nodes without their automatic data disk, as earlier releases ran them. They lose the engine's state.
+    fn lose_state(&self, nodes: &[&str]) {
+        self.w.ok(&[&["stop", "--kill", self.name], nodes].concat());
+        for node in nodes {
+            let dir = self.w.state.join("clusters").join(self.name).join("nodes").join(node);
+            let mut machine: Value =
+                serde_json::from_slice(&fs::read(dir.join("machine.json")).unwrap()).unwrap();
+            machine["disks"].as_array_mut().unwrap().retain(|disk| disk["serial"] == "pool");
+            fs::write(dir.join("machine.json"), machine.to_string()).unwrap();
+            fs::remove_file(dir.join("disks/state.auto.raw")).unwrap();
+        }
+        self.w.ok(&[&["start", self.name], nodes].concat());
+    }
+
+    fn has_state_in_memory(&self) -> bool {
+        self.w.status(self.name)["warnings"].to_string().contains("in memory")
+    }
+
+    fn survives_restarts(&self) {
+        self.w.ok(&["reboot", self.name, "node2"]);
+        self.is_intact("a reboot");
+        self.lose_state(&["node2"]);
+        let plan: Value = serde_json::from_str(&self.w.ok(&["up", &self.file, "--json"])).unwrap();
+        assert_eq!(plan["plan"]["deletes"], serde_json::json!([]), "{plan:#}");
+        self.is_intact("the loss of the engine's state");
+        assert!(self.has_state_in_memory());
+        self.w.ok(&["reboot", self.name, "node2"]);
+        self.is_intact("the move of the state to a disk");
+        assert!(!self.has_state_in_memory());
+        self.w.ok(&["reset", self.name, "node1", "node2"]);
+        self.is_intact("a power loss of all nodes");
+    }
+}
+
+#[test]
+fn a_storage_disk_keeps_instances() {
+    let Some(lab) = Lab::new("a_storage_disk_keeps_instances", "t-pool", "incus-node", "incus") else {
+        return;
+    };
+    lab.survives_restarts();
+    let said = lab.w.stead(&["down", lab.name]);
+    assert!(
+        said.stderr.contains("deleting on node2: ") && said.stderr.contains("disk pool"),
+        "{}",
+        said.stderr
+    );
+    lab.w.nothing_left(lab.name);
+}
+
+#[test]
+fn faults_of_lxd_nodes_lose_no_instance() {
+    let test = "faults_of_lxd_nodes_lose_no_instance";
+    if lacks_time(test) {
+        return;
+    }
+    let Some(lab) = Lab::new(test, "t-pool-lxd", "lxd-node", "lxc") else { return };
+    lab.survives_restarts();
+    lab.lose_state(&["node1", "node2"]);
+    lab.up();
+    lab.is_intact("the loss of the whole database");
+    lab.w.down(lab.name);
+}
+
+#[test]
+fn faults_of_incus_nodes_lose_no_instance() {
+    let test = "faults_of_incus_nodes_lose_no_instance";
+    if lacks_time(test) {
+        return;
+    }
+    let Some(lab) = Lab::new(test, "t-pool-all", "incus-node", "incus") else { return };
+    let (w, name) = (&lab.w, lab.name);
+    lab.lose_state(&["node1", "node2"]);
+    lab.up();
+    lab.is_intact("the loss of the whole database");
+    assert!(lab.has_state_in_memory());
+    fs::write(w.state.join("overlay/etc/motd"), "two\n").unwrap();
+    assert!(w.ok(&["up", &lab.file, "--dry-run"]).contains("node2: save its state to disk"));
+    lab.up();
+    lab.is_intact("a rolling change");
+    assert!(!lab.has_state_in_memory());
+
+    // The container ignores the request to shut down, so the node is stopping for as long as the timeout.
+    lab.run("config set c1 raw.lxc=lxc.signal.halt=SIGWINCH boot.host_shutdown_timeout=15");
+    lab.run("restart --force c1");
+    let mut reboot = w.command(&["reboot", name, "node2"]).stdout(Stdio::null()).spawn().unwrap();
+    let node2 = || w.status(name)["nodes"][1].clone();
+    let before = node2()["agent"]["boot_id"].clone();
+    eventually("node2 is stopping", || {
+        let node = node2();
+        node["phase"] == "stopping" && node["engine"]["state"] == "stopping"
+    });
+    let _ = (reboot.kill(), reboot.wait());
+    assert!(!lab.up().contains("nothing to do"));
+    let after = node2();
+    assert!(after["agent"]["boot_id"] != before && after["engine"]["state"] == "online", "{after:#}");
+    lab.is_intact("an interrupted reboot");
+    w.down(name);
+}
