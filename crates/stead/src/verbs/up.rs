@@ -9,7 +9,6 @@ use crate::{
 use clap::{Args, ValueHint};
 use serde::Serialize;
 use std::{
-    fs::File,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -25,7 +24,7 @@ use stead_machine::{
     doctor::{self, Verdict},
     host,
 };
-use stead_model::{ClusterName, ClusterSpec, FailureKind, SpecError, Topology, cluster::BackendChoice};
+use stead_model::{ClusterName, FailureKind, SpecError, Topology, cluster::BackendChoice};
 
 /// How often an interrupted first `up` takes down what was still starting.
 const LATE_STARTS: u32 = 5;
@@ -74,13 +73,13 @@ impl Run for Up {
         if let Some(file) = &self.from {
             let shown = format!("cannot read {}", file.display());
             let file = app.context.absolute(file);
-            File::open(&file).named_by_user(shown)?;
+            file.metadata().named_by_user(shown)?;
             let request = app.wait(async { Ok(parcel::unpack(&app.host, &file).await?) })?;
             return app.wait(up(app, request, self.json));
         }
         let Some(file) = &self.file else { return all(app) };
         let (name, text) = super::read_text(app, file)?;
-        let spec = ClusterSpec::from_yaml(&name, &text)?;
+        let spec = crate::input::cluster_file(app, &name, &text)?;
         // What the file names is relative to it; read from stdin, to where we are.
         let file = app.context.absolute(file);
         let base_dir = file.parent().unwrap_or(Path::new("/")).to_owned();
