@@ -388,6 +388,7 @@ fn likely_cause(text: &str, line: Option<u64>) -> Option<&'static str> {
     let line = text.lines().nth(usize::try_from(line?).ok()?.checked_sub(1)?)?;
     match line {
         _ if line.trim_start().starts_with("```") => Some("remove the Markdown code fence"),
+        _ if line.trim_start().starts_with("//") => Some("`//` does not start a comment"),
         _ if line.contains(['\u{a0}', '\u{202f}', '\u{3000}']) => Some("the line has a non-breaking space"),
         _ if line.contains(['\u{200b}', '\u{2060}']) => Some("the line has a zero-width character"),
         _ if line.contains(['“', '”', '‘', '’']) => Some("the line has typographic quotes"),

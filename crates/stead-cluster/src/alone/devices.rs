@@ -90,9 +90,21 @@ impl Detached {
         let (mut request, spec) = (self.request()?, self.spec()?);
         let mut spec = spec.ok_or_else(|| ClusterError::MachineStopped(self.name().clone()))?;
         let mut changed = Changed::default();
-        for DiskWord { path, limits, .. } in &wanted.disks {
+        let fixed = |device: &dyn std::fmt::Display| {
+            ClusterError::Refused(format!(
+                "{device}: only rate limits can be adjusted; detach and attach the device to change other options"
+            ))
+        };
+        for word @ DiskWord { path, limits, .. } in &wanted.disks {
             let at = request.file.disks.iter().position(|disk| request.base.join(&disk.path) == *path);
             let at = at.ok_or_else(|| refuse(format!("disk {}", path.display())))?;
+            let disk = &request.file.disks[at];
+            if word.read_only && !disk.read_only
+                || word.is_async && !disk.is_async
+                || word.has_backing && !disk.has_backing
+            {
+                return Err(fixed(word));
+            }
             request.file.disks[at].limits = *limits;
             let drive = spec.vm.drives.iter().position(|drive| drive.path == *path);
             let drive = drive.ok_or_else(|| refuse(format!("drive {}", path.display())))?;
@@ -101,8 +113,18 @@ impl Detached {
         }
         let mut nics = request.file.nics();
         for word in &wanted.nics {
-            let at = nics.iter().position(|nic| nic.kind == word.kind);
+            let is_meant = |at: &usize| {
+                nics[*at].kind == word.kind && word.mac.is_none_or(|mac| mac == self.mac(&nics, *at))
+            };
+            let at = (0..nics.len()).find(is_meant);
             let at = at.ok_or_else(|| refuse(format!("interface {word}")))?;
+            let nic = &nics[at];
+            if word.mtu.is_some() && word.mtu != nic.mtu
+                || word.address.is_some() && word.address != nic.address
+                || word.has_metadata && !nic.has_metadata
+            {
+                return Err(fixed(word));
+            }
             (nics[at].rx, nics[at].tx) = (word.rx, word.tx);
             let mac = self.mac(&nics, at);
             let nic = spec.vm.nics.iter().position(|nic| nic.mac == mac);
@@ -191,6 +213,10 @@ impl Detached {
                 let why = format!(
                     "{word}: an address is given to interfaces that are there at the start; give it to this one in the machine"
                 );
+                return Err(ClusterError::Refused(why));
+            }
+            if word.has_metadata && (spec.is_some() || request.file.metadata.is_none()) {
+                let why = format!("{word}: /allow-mmds requires a stopped machine that has `metadata`");
                 return Err(ClusterError::Refused(why));
             }
             if word.kind == NicKind::User {

@@ -111,7 +111,14 @@ impl Config {
     /// [`ConfigError::Line`].
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let mut settings = BTreeMap::new();
+        // A comment would hide the line after a bare CR, and a non-breaking space would make a setting a comment.
+        let text = text.replace("\r\n", "\n").replace('\r', "\n");
         for (at, line) in text.lines().enumerate() {
+            let line = if line.trim_start().starts_with('#') {
+                line.replace('\u{a0}', " ")
+            } else {
+                line.to_owned()
+            };
             let line = line.trim();
             if let Some((name, setting)) = setting(line) {
                 settings.insert(name.to_owned(), setting);
@@ -239,6 +246,17 @@ fn unpacked(bytes: &[u8], limit: u64) -> Result<Vec<u8>, ConfigError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn files_from_other_systems_mean_the_same() {
+        let text = "CONFIG_A=y\n# CONFIG_B is not set\nCONFIG_C=m\n";
+        let utf16 = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let [crlf, cr, nbsp] =
+            [("\n", "\r\n"), ("\n", "\r"), (" ", "\u{a0}")].map(|(a, b)| text.replace(a, b).into_bytes());
+        for bytes in [utf16, crlf, cr, nbsp, format!("\u{feff}{text}").into_bytes()] {
+            assert_eq!(Config::read(&bytes).unwrap().to_string(), text);
+        }
+    }
     use flate2::{Compression, write::GzEncoder};
     use proptest::prelude::*;
     use std::io::Write as _;

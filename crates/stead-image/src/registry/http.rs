@@ -24,6 +24,7 @@ use std::{
     },
     time::Duration,
 };
+use stead_files::input;
 use tokio::{
     fs::File,
     io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite},
@@ -45,6 +46,8 @@ const CONNECT_PATIENCE: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(120);
 /// The same for one that has nothing to move.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
+/// Limit on a file of certificates, in bytes. The bundles of distributions have 250 KiB.
+const MAX_PEM_BYTES: u64 = 4 << 20;
 /// Files are read in pieces of this size.
 const PIECE_BYTES: usize = 256 << 10;
 /// The longest answer that is read: a token, or a list of errors.
@@ -240,7 +243,10 @@ fn unusable(path: &Path, source: impl Into<Box<dyn std::error::Error + Send + Sy
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, RegistryError> {
-    let all = CertificateDer::pem_file_iter(path).map_err(|e| unusable(path, e))?;
+    let bytes = input::read(path, MAX_PEM_BYTES).map_err(|e| unusable(path, e))?;
+    // Text between the certificates may be in any encoding.
+    let bytes = input::decode(bytes.clone()).map_or(bytes, String::into_bytes);
+    let all = CertificateDer::pem_slice_iter(&bytes);
     all.collect::<Result<_, _>>().map_err(|e| unusable(path, e))
 }
 

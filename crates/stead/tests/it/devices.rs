@@ -51,6 +51,8 @@ fn goes_on(test: &str, machine_type: &str) {
     ));
     let used = w.stead(&["machine", "detach", "plug", "--disk", disk]);
     assert!(used.code == 2 && used.stderr.contains("in use"), "{used:?}");
+    let fixed = w.stead(&["machine", "adjust", "plug", "--disk", &format!("{disk}:ro")]);
+    assert!(fixed.code == 2 && fixed.stderr.contains("only rate limits"), "{fixed:?}");
     // Limits, while it runs.
     w.ok(&["machine", "adjust", "plug", "--disk", &format!("{disk}:bytes=1MiB/s")]);
     let slow = format!(
