@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use rebuild::COPY_OF;
 use record::{Lag, Record, Version};
 use serde::Serialize;
-use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
+use std::{cell::Cell, collections::BTreeMap, fmt, path::Path, str::FromStr};
 use stead_incus::{
     Client, Error, Scope,
     client::OnServer,
@@ -26,12 +26,15 @@ use stead_incus::{
 };
 use stead_model::{
     Failure, FailureKind,
+    format::{self, FormatError, Stored},
     instance::{CHANNEL, REBUILD},
 };
 use stead_placement::snapshot::InstanceId;
 
 /// The server's settings, by channel.
 const RECORDS: &str = "user.stead.channel.";
+/// The owner of those settings, in errors.
+const SERVER: &str = "the server";
 /// How often a record is written anew because somebody else has changed a setting of the server.
 const TRIES: u32 = 5;
 /// The longest name, in bytes.
@@ -105,6 +108,39 @@ pub enum ChannelError {
         /// What has become of it.
         now: String,
     },
+    /// A record in a setting of the server or of an instance is invalid, or from a newer release. It is left unchanged.
+    #[error("cannot read the setting {key} of {owner}")]
+    Record {
+        /// The setting.
+        key: String,
+        /// The instance's name, or `the server`.
+        owner: String,
+        /// Why.
+        #[source]
+        source: FormatError,
+    },
+    /// A test instance could not be created from the new image.
+    #[error("{instance} was not rebuilt, because no test instance can be created from image {image}")]
+    Probe {
+        /// The instance that was to be rebuilt.
+        instance: InstanceId,
+        /// The image's short fingerprint.
+        image: String,
+        /// The engine's error.
+        #[source]
+        source: Box<Error>,
+    },
+    /// A rebuild failed, and so did undoing it.
+    #[error("cannot return {instance} to its previous state ({why}) after its rebuild failed")]
+    NotRestored {
+        /// The instance.
+        instance: InstanceId,
+        /// Why undoing the rebuild failed.
+        why: String,
+        /// Why the rebuild failed.
+        #[source]
+        source: Box<ChannelError>,
+    },
     /// A request failed.
     #[error("cannot {what}")]
     Ask {
@@ -119,7 +155,11 @@ pub enum ChannelError {
 impl Failure for ChannelError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Busy(_) | Self::Unwell { .. } => FailureKind::Failed,
+            Self::Busy(_)
+            | Self::Record { .. }
+            | Self::Unwell { .. }
+            | Self::Probe { .. }
+            | Self::NotRestored { .. } => FailureKind::Failed,
             Self::Ask { source, .. } => source.failure_kind(),
             _ => FailureKind::BadInput,
         }
@@ -133,6 +173,10 @@ impl Failure for ChannelError {
                 "delete image {}, which harms no instance, and name its source instead, as images:alpine/3.21",
                 short(image)
             )),
+            Self::NotRestored { .. } => Some(
+                "keep the instance's copy (NAME-before), fix the cause, and rerun the command to restore it"
+                    .into(),
+            ),
             Self::Ask { source, .. } => source.hint(),
             _ => None,
         }
@@ -141,6 +185,16 @@ impl Failure for ChannelError {
 
 fn asking(what: &'static str) -> impl Fn(Error) -> ChannelError {
     move |e| ChannelError::Ask { what, source: Box::new(e) }
+}
+
+/// Decodes the record in a setting. An empty value counts as unset, as it does for the engines.
+fn read_setting<T: Stored>(config: &Config, key: &str, owner: &str) -> Result<Option<T>, ChannelError> {
+    let record = config.get(key).filter(|text| !text.is_empty()).map(format::decode).transpose();
+    record.map_err(|source| ChannelError::Record { key: key.to_owned(), owner: owner.to_owned(), source })
+}
+
+fn encode<T: Stored>(record: &T) -> String {
+    format::encode(record).expect("a record has only strings, numbers and maps").to_string()
 }
 
 /// A fingerprint as people see it.
@@ -261,12 +315,13 @@ impl<'a> Channels<'a> {
         if cached {
             return Err(ChannelError::Cached(fingerprint));
         }
+        let before = self.alias(&channel.0).await?;
+        // First, because it refuses a record that it cannot read.
+        self.note(channel, before.as_deref(), &fingerprint, now).await?;
         self.client
             .pin_image(self.home, &fingerprint)
             .await
             .map_err(asking("end the updates of the image"))?;
-        let before = self.alias(&channel.0).await?;
-        self.note(channel, before.as_deref(), &fingerprint, now).await?;
         self.point(channel, before, fingerprint).await
     }
 
@@ -337,11 +392,14 @@ impl<'a> Channels<'a> {
     async fn records(&self) -> Result<BTreeMap<ChannelName, Record>, ChannelError> {
         let server = self.client.server().await.map_err(asking("ask for the channels' records"))?.value;
         let beginning = self.setting("");
-        let record = |(key, text): (&String, &String)| {
-            let name = key.strip_prefix(&beginning)?.parse().ok()?;
-            Some((name, serde_json::from_str(text).ok()?))
-        };
-        Ok(server.config.iter().filter_map(record).collect())
+        let mut records = BTreeMap::new();
+        for key in server.config.keys() {
+            let Some(name) = key.strip_prefix(&beginning).and_then(|name| name.parse().ok()) else {
+                continue;
+            };
+            records.extend(read_setting(&server.config, key, SERVER)?.map(|record| (name, record)));
+        }
+        Ok(records)
     }
 
     /// Writes down that a channel is about to move.
@@ -353,15 +411,16 @@ impl<'a> Channels<'a> {
         at: Timestamp,
     ) -> Result<(), ChannelError> {
         let key = self.setting(&channel.0);
+        let unreadable = Cell::new(None);
         let noted = |now: &Config| {
-            // One that cannot be read was written by another version: its alias is all there is.
-            let record: Record =
-                now.get(&key).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+            let record =
+                read_setting::<Record>(now, &key, SERVER).map_err(|e| unreadable.set(Some(e))).ok()?;
+            let record = record.unwrap_or_default();
             let next = record.set(from, to, at);
-            let text = || serde_json::to_string(&next).expect("a record is a plain tree");
-            (next != record).then(|| Config::from([(key.clone(), text())]))
+            (next != record).then(|| Config::from([(key.clone(), encode(&next))]))
         };
-        self.client.change_config(noted).await.map_err(asking("write the channel's record"))
+        self.client.change_config(noted).await.map_err(asking("write the channel's record"))?;
+        unreadable.into_inner().map_or(Ok(()), Err)
     }
 }
 

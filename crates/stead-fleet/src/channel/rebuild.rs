@@ -6,18 +6,24 @@
 //!
 //! Owns which instances are fit, and the steps. Does not own which version is the present one.
 
-use super::{ChannelError, ChannelName, Channels, asking, may_be_rebuilt, record::Lag, short};
+mod copy;
+
+use super::{
+    ChannelError, ChannelName, Channels, asking, encode, may_be_rebuilt, read_setting, record::Lag, short,
+};
 use crate::{power, rebalance::is_busy, snapshot::id_of};
+use copy::name_of_probe;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
     time::{Duration, Instant},
 };
 use stead_incus::{
-    Client, Error,
-    requests::instances::{InstanceSource, NewInstance, StateAction},
-    types::{Config, Image, Instance, InstanceKind},
+    Client, Error, Feature,
+    requests::instances::{InstanceSource, StateAction},
+    types::{Image, Instance},
 };
+use stead_model::format::{Format, Stored};
 use stead_placement::snapshot::InstanceId;
 use tokio::sync::watch;
 
@@ -25,8 +31,6 @@ use tokio::sync::watch;
 const NOTE: &str = "user.stead.rebuilding";
 /// The setting by which a copy is known as one.
 pub(super) const COPY_OF: &str = "user.stead.copy-of";
-/// Ends the name of a copy.
-const SUFFIX: &str = "-before";
 /// The longest name of an instance.
 const LONGEST: usize = 63;
 /// How long the server may be busy with what a killed run has asked for: it may copy a large root disk.
@@ -50,13 +54,17 @@ struct Note {
     ran: bool,
     /// Whether it had an address.
     had_address: bool,
-    /// Whether the copy is complete.
+    /// Whether the copy is complete and the root disk may be damaged. While this is set, the copy is never replaced.
     copied: bool,
 }
 
+impl Stored for Note {
+    const FORMAT: Format = Format::implicit("rebuild record");
+}
+
 impl Note {
-    fn of(instance: &Instance) -> Option<Self> {
-        serde_json::from_str(instance.config.get(NOTE)?).ok()
+    fn of(instance: &Instance) -> Result<Option<Self>, ChannelError> {
+        read_setting(&instance.config, NOTE, &instance.name)
     }
 }
 
@@ -87,6 +95,8 @@ pub struct Pace {
 pub enum Event {
     /// An instance is being rebuilt.
     Begins(InstanceId),
+    /// It is being restored from its copy, after a failed or interrupted rebuild.
+    Restores(InstanceId),
     /// It runs from the new image, or is stopped as it was.
     Done(InstanceId),
 }
@@ -102,7 +112,11 @@ fn unfit(instance: &Instance, image: &Image) -> Option<String> {
     } else if stead_model::instance::protects(instance.setting("security.protection.delete")) {
         Some("security.protection.delete is set on it".to_owned())
     } else if snapshots > 0 {
-        Some(format!("it has {snapshots} snapshots, with which the engine rebuilds none: delete them"))
+        Some(format!(
+            "it has {snapshots} snapshots, and the engine does not rebuild instances with snapshots"
+        ))
+    } else if let Some(why) = lost_by_deletion(instance) {
+        Some(why)
     } else if differs(&instance.kind, &image.kind) {
         Some(format!("it is a {}, and the image is for a {}", instance.kind, image.kind))
     } else if differs(&instance.architecture, &image.architecture) {
@@ -112,10 +126,32 @@ fn unfit(instance: &Instance, image: &Image) -> Option<String> {
     }
 }
 
+/// What would be deleted together with an instance, and is not in its copy. Undoing a failed rebuild deletes the instance.
+fn lost_by_deletion(instance: &Instance) -> Option<String> {
+    let is_dependent = |(_, device): &(_, &stead_incus::types::Config)| {
+        device
+            .get("dependent")
+            .is_some_and(|value| !["", "false", "0", "no", "off"].contains(&value.as_str()))
+    };
+    let snapshots = instance.snapshots.iter().flatten().map(|snapshot| format!("snapshot {}", snapshot.name));
+    let backups = instance.backups.iter().flatten().map(|backup| format!("backup {}", backup.name));
+    let volumes = instance
+        .expanded_devices
+        .iter()
+        .filter(is_dependent)
+        .map(|(name, _)| format!("dependent disk {name}"));
+    let all: Vec<String> = snapshots.chain(backups).chain(volumes).collect();
+    (!all.is_empty()).then(|| format!("undoing a failed rebuild would delete its {}", all.join(", ")))
+}
+
 /// The name of an instance's copy.
 fn name_of_copy(name: &str) -> String {
-    let end = name.len().min(LONGEST - SUFFIX.len());
-    format!("{}{SUFFIX}", name[..end].trim_end_matches('-'))
+    helper_name(name, "-before")
+}
+
+fn helper_name(name: &str, suffix: &str) -> String {
+    let start: String = name.chars().take(LONGEST - suffix.len()).collect();
+    format!("{}{suffix}", start.trim_end_matches('-'))
 }
 
 impl Channels<'_> {
@@ -136,14 +172,27 @@ impl Channels<'_> {
         };
         let all = self.instances().await?;
         let images = self.client.images(self.home).await.map_err(asking("list the images"))?;
-        let missing = names.iter().find(|name| !all.iter().any(|i| i.name == **name));
+        let exists = |name: &String| all.iter().any(|i| i.name == *name);
+        // An interrupted restore may have deleted the instance and not yet created it again.
+        for copy in &all {
+            let Some((name, note)) = copy::restore_in_progress(copy)?.filter(|(name, _)| !exists(name))
+            else {
+                continue;
+            };
+            let is_ours = note.channel == channel.to_string();
+            if names.contains(name) || names.is_empty() && is_ours {
+                plan.instances.push(InstanceId { project: self.project.to_owned(), name: name.clone() });
+            }
+        }
+        let missing =
+            names.iter().find(|name| !exists(name) && !plan.instances.iter().any(|id| id.name == **name));
         if let Some(name) = missing {
             let instance = InstanceId { project: self.project.to_owned(), name: name.clone() };
             return Err(ChannelError::Unfit { instance, why: "there is no such instance".to_owned() });
         }
         for i in &all {
             let (id, is_named) = (id_of(i), names.contains(&i.name));
-            let note = Note::of(i);
+            let note = Note::of(i)?;
             let is_at_work = note.is_some();
             let is_ours = note.is_some_and(|note| note.channel == channel.to_string());
             let base = i.config.get("volatile.base_image");
@@ -153,12 +202,15 @@ impl Channels<'_> {
                 continue;
             }
             // One of a rebuild that failed may be all that is left of something.
-            let copy = all.iter().find(|c| c.name == name_of_copy(&i.name));
-            let is_taken = |c: &&Instance| !is_at_work || c.config.get(COPY_OF) != Some(&i.name);
+            let is_taken = |other: &&Instance| {
+                let is_helper = other.config.get(COPY_OF) == Some(&i.name);
+                other.name == name_of_copy(&i.name) && !(is_at_work && is_helper)
+                    || other.name == name_of_probe(&i.name) && !is_helper
+            };
             let why = unfit(i, &image).or_else(|| {
-                let copy = &copy.filter(is_taken)?.name;
+                let other = &all.iter().find(is_taken)?.name;
                 Some(format!(
-                    "there is an instance {copy} already, as its copy would be called: delete or rename that"
+                    "there is an instance {other} already, and the rebuild needs that name: rename it"
                 ))
             });
             let has_way_back = images.iter().any(|image| Some(&image.fingerprint) == base);
@@ -194,7 +246,7 @@ impl Channels<'_> {
                 return Ok(plan.instances[n..].to_vec());
             }
             tell(Event::Begins(instance.clone()));
-            let work = Work { client: self.client, id: instance, pace };
+            let work = Work { client: self.client, id: instance, pace, on_event: tell };
             work.rebuild(plan).await?;
             tell(Event::Done(instance.clone()));
         }
@@ -207,13 +259,16 @@ struct Work<'a> {
     client: &'a Client,
     id: &'a InstanceId,
     pace: Pace,
+    on_event: &'a dyn Fn(Event),
 }
 
 impl Work<'_> {
     async fn rebuild(&self, Plan { channel, image, .. }: &Plan) -> Result<(), ChannelError> {
         self.is_free().await?;
+        self.remove_helper(&name_of_probe(&self.id.name)).await?;
+        let resumed = self.resume().await?;
         let now = self.look().await?;
-        let mut note = Note::of(&now).unwrap_or_else(|| Note {
+        let mut note = resumed.unwrap_or_else(|| Note {
             from: now.config.get("volatile.base_image").cloned().unwrap_or_default(),
             channel: channel.to_string(),
             ran: power::is_running(&now),
@@ -221,55 +276,104 @@ impl Work<'_> {
             copied: false,
         });
         self.note(Some(&note)).await?;
-        if now.config.get("volatile.base_image").is_none_or(|base| base != image) {
-            self.stop(&now).await?;
-            if let Err(e) = self.replace_root(&now, image, &mut note).await {
-                self.run_as_it_is(&mut note).await;
-                return Err(e);
-            }
+        if now.config.get("volatile.base_image").is_none_or(|base| base != image)
+            && let Err(error) = self.replace_root(&now, image, &mut note).await
+        {
+            return Err(self.undo(&mut note, error).await);
         }
         if note.ran
             && let Err(why) = self.start(&note).await
         {
-            let now = match self.go_back(&note).await {
+            let now = match self.go_back(&mut note).await {
                 Ok(()) => format!("it runs from {} again", short(&note.from)),
                 Err(why) => format!("nor does it run from {} now: {why}", short(&note.from)),
             };
             let now = format!("{now}, and {} is as it was before", name_of_copy(&self.id.name));
             return Err(ChannelError::Unwell { instance: self.id.clone(), why, now });
         }
-        self.remove_copy().await?;
-        self.note(None).await
+        self.finish(&mut note).await
     }
 
-    /// Copies a stopped instance, and gives it the image.
+    /// Returns the note of an interrupted rebuild. If that rebuild may have damaged the root disk, restores it first:
+    /// the API does not report whether a stopped instance's disk is complete.
+    async fn resume(&self) -> Result<Option<Note>, ChannelError> {
+        let copy = self.find_helper(&name_of_copy(&self.id.name)).await?;
+        let now = self.find(&self.id.name).await?;
+        let note = match (&now, &copy) {
+            (Some(now), _) => Note::of(now)?,
+            (None, Some(copy)) => copy::restore_in_progress(copy)?.map(|(_, note)| note),
+            (None, None) => None,
+        };
+        let Some(mut note) = note else { return Ok(None) };
+        note.copied &= copy.is_some();
+        let is_intact = now.is_some_and(|now| power::is_running(&now) && !now.config.contains_key(COPY_OF));
+        if note.copied && !is_intact {
+            (self.on_event)(Event::Restores(self.id.clone()));
+            self.restore(&mut note).await?;
+        }
+        Ok(Some(note))
+    }
+
+    /// Proves the image, stops and copies the instance, and only then replaces its root disk.
     async fn replace_root(&self, now: &Instance, image: &str, note: &mut Note) -> Result<(), ChannelError> {
+        let InstanceId { project, name } = self.id;
+        self.client.require(Feature::Rebuild).await.map_err(asking("rebuild the instance"))?;
+        self.probe(now, image).await?;
+        if power::is_running(now) {
+            let stopped =
+                self.client.set_instance_state(project, name, StateAction::Stop, self.pace.stop_timeout);
+            stopped.await.map_err(asking("stop the instance"))?;
+        }
         if !note.copied {
             self.copy(now).await?;
-            note.copied = true;
-            self.note(Some(note)).await?;
+            let copied = Note { copied: true, ..note.clone() };
+            self.note(Some(&copied)).await?;
+            *note = copied;
         }
         self.make_of(image).await.map_err(asking("rebuild the instance"))
     }
 
-    /// Starts an instance again that could not be rebuilt, as in a full pool. The error that counts is that of the rebuild.
-    async fn run_as_it_is(&self, note: &mut Note) {
-        if note.ran && self.start(note).await.is_ok() {
-            // The next run copies what it writes until then.
-            note.copied = false;
-            let _ = self.note(Some(note)).await;
+    /// Returns the instance to its state before the rebuild, after `error`. Returns the error to report.
+    async fn undo(&self, note: &mut Note, error: ChannelError) -> ChannelError {
+        let undone = async {
+            let text = |e: ChannelError| stead_os::chain(&e);
+            // The server may still be working on a request whose connection failed.
+            self.is_free().await.map_err(text)?;
+            let is_running = power::is_running(&self.look().await.map_err(text)?);
+            if note.copied && !is_running {
+                (self.on_event)(Event::Restores(self.id.clone()));
+                self.restore(note).await.map_err(text)?;
+            }
+            if note.ran && !is_running {
+                self.start(note).await?;
+            }
+            self.finish(note).await.map_err(text)
+        };
+        match undone.await {
+            Ok(()) => error,
+            Err(why) => ChannelError::NotRestored { instance: self.id.clone(), why, source: Box::new(error) },
         }
+    }
+
+    /// Deletes the copy of an intact instance. The note is updated first, so that a partly deleted copy is never restored.
+    async fn finish(&self, note: &mut Note) -> Result<(), ChannelError> {
+        note.copied = false;
+        self.note(Some(note)).await?;
+        self.remove_helper(&name_of_copy(&self.id.name)).await?;
+        self.note(None).await
     }
 
     /// Waits until the server has ended what a killed run has asked for.
     async fn is_free(&self) -> Result<(), ChannelError> {
         let InstanceId { project, name } = self.id;
-        let copy = name_of_copy(name);
         let began = Instant::now();
         let at_work = async || {
-            Ok::<_, Error>(
-                is_busy(self.client, project, name).await? || is_busy(self.client, project, &copy).await?,
-            )
+            for name in [name.clone(), name_of_copy(name), name_of_probe(name)] {
+                if is_busy(self.client, project, &name).await? {
+                    return Ok(true);
+                }
+            }
+            Ok::<_, Error>(false)
         };
         while at_work().await.map_err(asking("ask the server for its operations"))? {
             if began.elapsed() > BUSY {
@@ -291,67 +395,8 @@ impl Work<'_> {
         }
     }
 
-    async fn stop(&self, now: &Instance) -> Result<(), ChannelError> {
-        if !power::is_running(now) {
-            return Ok(());
-        }
-        let InstanceId { project, name } = self.id;
-        let stopped =
-            self.client.set_instance_state(project, name, StateAction::Stop, self.pace.stop_timeout).await;
-        if let Err(e) = stopped {
-            // It runs on: nothing is begun.
-            self.note(None).await?;
-            return Err(asking("stop the instance")(e));
-        }
-        Ok(())
-    }
-
-    /// Copies the instance as it is. What a killed run has left of a copy is made anew.
-    async fn copy(&self, now: &Instance) -> Result<(), ChannelError> {
-        self.remove_copy().await?;
-        // The copy never starts and counts nowhere. Nothing but its root disk is its own: two instances cannot have
-        // the same address.
-        let ours = now.config.keys().filter(|key| key.starts_with("user.stead."));
-        let mut config: Config = ours.map(|key| (key.clone(), String::new())).collect();
-        config.insert(COPY_OF.to_owned(), self.id.name.clone());
-        config.insert("boot.autostart".to_owned(), "false".to_owned());
-        let is_root = |device: &Config| device.get("path").is_some_and(|path| path == "/");
-        let others = now.expanded_devices.iter().filter(|(_, device)| !is_root(device));
-        let none = Config::from([("type".to_owned(), "none".to_owned())]);
-        let copy = NewInstance {
-            name: name_of_copy(&self.id.name),
-            kind: match now.kind.as_str() {
-                "virtual-machine" => InstanceKind::VirtualMachine,
-                _ => InstanceKind::Container,
-            },
-            source: InstanceSource::Copy {
-                name: self.id.name.clone(),
-                project: None,
-                instance_only: true,
-                refresh: false,
-                allow_inconsistent: false,
-            },
-            config,
-            devices: others.map(|(name, _)| (name.clone(), none.clone())).collect(),
-            profiles: now.profiles.clone(),
-            ..NewInstance::default()
-        };
-        let member = Some(now.location.as_str()).filter(|member| !["", "none"].contains(member));
-        let copied = self.client.create_instance(&self.id.project, member, &copy).await;
-        copied.map_err(asking("copy the instance before its rebuild"))
-    }
-
-    async fn remove_copy(&self) -> Result<(), ChannelError> {
-        let InstanceId { project, name } = self.id;
-        let copy = name_of_copy(name);
-        let found = match self.client.instance(project, &copy).await {
-            Err(e) if e.is_not_found() => return Ok(()),
-            found => found.map_err(asking("ask for the instance's copy"))?.value,
-        };
-        if found.config.get(COPY_OF) != Some(name) {
-            return Ok(());
-        }
-        self.client.delete_instance(project, &copy).await.map_err(asking("delete the instance's copy"))
+    async fn kill(&self) -> Result<(), Error> {
+        self.client.set_instance_state(&self.id.project, &self.id.name, StateAction::Kill, PATIENCE).await
     }
 
     async fn make_of(&self, image: &str) -> Result<(), Error> {
@@ -385,33 +430,39 @@ impl Work<'_> {
         }
     }
 
-    /// Has the instance run from its old image. Its copy stays.
-    async fn go_back(&self, note: &Note) -> Result<(), String> {
-        let InstanceId { project, name } = self.id;
+    /// Has the instance run from its old image, or else from its copy. The copy stays.
+    async fn go_back(&self, note: &mut Note) -> Result<(), String> {
         let now = self.look().await.map_err(|e| stead_os::chain(&e))?;
         if power::is_running(&now) {
-            let killed = self.client.set_instance_state(project, name, StateAction::Kill, PATIENCE).await;
-            killed.map_err(|e| stead_os::chain(&e))?;
+            self.kill().await.map_err(|e| stead_os::chain(&e))?;
         }
-        self.make_of(&note.from).await.map_err(|e| stead_os::chain(&e))?;
+        // Without a current copy, another rebuild would risk the only root disk.
+        if note.copied && self.make_of(&note.from).await.is_err() {
+            (self.on_event)(Event::Restores(self.id.clone()));
+            self.is_free().await.map_err(|e| stead_os::chain(&e))?;
+            self.restore(note).await.map_err(|e| stead_os::chain(&e))?;
+        }
         self.start(note).await?;
         self.note(None).await.map_err(|e| stead_os::chain(&e))
     }
 
     /// Writes where the rebuild is into the instance's settings, or that it is nowhere.
     async fn note(&self, note: Option<&Note>) -> Result<(), ChannelError> {
-        let InstanceId { project, name } = self.id;
-        let text = note.map(|note| serde_json::to_string(note).expect("a note is a plain tree"));
-        let noted = |now: &Instance| {
+        let written = self.set_key(&self.id.name, NOTE, note.map(encode)).await;
+        written.map_err(asking("note the rebuild in the instance's settings"))
+    }
+
+    /// Sets or removes one setting of an instance in the project.
+    async fn set_key(&self, name: &str, key: &str, value: Option<String>) -> Result<(), Error> {
+        let changed = |now: &Instance| {
             let mut new = now.writable();
-            match &text {
-                Some(text) => new.config.insert(NOTE.to_owned(), text.clone()),
-                None => new.config.remove(NOTE),
+            match &value {
+                Some(value) => new.config.insert(key.to_owned(), value.clone()),
+                None => new.config.remove(key),
             };
             new
         };
-        let written = self.client.change_instance(project, name, noted).await;
-        written.map_err(asking("note the rebuild in the instance's settings"))
+        self.client.change_instance(&self.id.project, name, changed).await
     }
 }
 
@@ -439,6 +490,7 @@ mod tests {
         };
         assert!(why(|i| i.ephemeral = true).contains("delete it"));
         assert!(why(|i| i.snapshots = Some(vec![Default::default()])).contains("1 snapshots"));
+        assert!(why(|i| i.backups = Some(vec![Default::default()])).contains("would delete its backup"));
         assert!(why(|i| i.kind = "virtual-machine".into()).contains("the image is for a container"));
         assert!(why(|i| i.architecture = "aarch64".into()).contains("it is for aarch64"));
     }

@@ -5,6 +5,7 @@
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use stead_model::format::{Format, Stored};
 
 /// Older versions are forgotten: each is 100 bytes in the server's settings, which every client reads.
 const MOST: usize = 30;
@@ -28,6 +29,10 @@ pub struct Record {
     /// Versions that were rolled back before another one was set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     withdrawn: Vec<String>,
+}
+
+impl Stored for Record {
+    const FORMAT: Format = Format::implicit("channel record");
 }
 
 /// How an instance's image compares with its channel's.

@@ -144,7 +144,8 @@ async fn an_instance_that_does_not_run_goes_back_and_its_copy_stays() {
 
 #[tokio::test]
 async fn an_instance_that_cannot_be_copied_or_rebuilt_runs_again() {
-    for operation in ["Creating instance", "Rebuilding instance"] {
+    // The probe, the copy, and the rebuild itself.
+    for operation in ["a-probe", "a-before", "Rebuilding instance"] {
         let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
         let client = fake.client();
         outdated(&client, dir.path()).await;
@@ -174,7 +175,10 @@ async fn no_rebuild_begins_without_a_way_back_nor_is_continued_by_another_channe
     let (_keep, stop) = watch::channel(false);
     let plan = channels.plan_rebuild(&stable(), &["a".into()]).await.unwrap();
     fake.inject(Fault::Fail { operation: "Rebuilding instance".into(), message: "no space left".into() }, 1);
-    channels.rebuild(&plan, PACE, stop, &|_| {}).await.unwrap_err();
+    fake.inject(Fault::Spare { operation: "Deleting instance".into() }, 1);
+    fake.inject(Fault::Fail { operation: "Deleting instance".into(), message: "busy".into() }, 1);
+    let error = channels.rebuild(&plan, PACE, stop, &|_| {}).await.unwrap_err();
+    assert!(matches!(error, ChannelError::NotRestored { .. }), "{error}");
     assert_eq!(channels.plan_rebuild(&other, &[]).await.unwrap().instances, []);
 
     let b = client.instance(PROJECT, "b").await.unwrap().value;
@@ -185,4 +189,65 @@ async fn no_rebuild_begins_without_a_way_back_nor_is_continued_by_another_channe
     client.set_instance_state(PROJECT, "b", StateAction::Start, SOON).await.unwrap();
     let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
     assert!(plan.staying.iter().any(|(id, why)| id.name == "b" && why.contains("no way back")), "{plan:?}");
+}
+
+/// Each run fails to rebuild and is killed after a different number of steps. The next run must find the way back, also
+/// when the channel has been rolled back in between.
+#[tokio::test]
+async fn a_failed_rebuild_is_undone_after_a_kill_at_any_point() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_keep, stop) = watch::channel(false);
+    let mut was_missing = false;
+    for steps in 0.. {
+        let fake = Fake::cluster(Dialect::Incus, 2).start();
+        let client = fake.client();
+        outdated(&client, dir.path()).await;
+        let channels = Channels::of(&client, PROJECT).await.unwrap();
+        let before = client.instance(PROJECT, "a").await.unwrap().value;
+        fake.inject(Fault::Fail { operation: "Rebuilding instance".into(), message: "bad image".into() }, 9);
+        let plan = channels.plan_rebuild(&stable(), &["a".into()]).await.unwrap();
+        let ended = killed_after(steps, channels.rebuild(&plan, PACE, stop.clone(), &|_| {})).await;
+        was_missing |= client.instance(PROJECT, "a").await.is_err();
+        channels.roll_back(&stable()).await.unwrap();
+        // The server may finish the killed run's last request after the first plan was made.
+        for _ in 0..2 {
+            let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
+            channels.rebuild(&plan, PACE, stop.clone(), &|_| {}).await.unwrap();
+        }
+        let after = client.instance(PROJECT, "a").await.unwrap().value;
+        let settings = |i: &stead_incus::types::Instance| {
+            let mut settings = i.writable();
+            settings.config.retain(|key, _| !key.starts_with("volatile.") || key == "volatile.base_image");
+            (settings, i.status.clone(), i.location.clone())
+        };
+        assert_eq!(settings(&after), settings(&before), "killed after {steps} steps");
+        assert_eq!(client.instances().await.unwrap().len(), 3, "killed after {steps} steps");
+        if let Some(result) = ended {
+            assert!(stead_os::chain(&result.unwrap_err()).contains("bad image"));
+            break;
+        }
+    }
+    assert!(was_missing, "no kill landed between the deletion and the restore");
+}
+
+#[tokio::test]
+async fn records_of_a_newer_release_are_refused_and_left_unchanged() {
+    let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
+    let client = fake.client();
+    let current = outdated(&client, dir.path()).await;
+    let channels = Channels::of(&client, PROJECT).await.unwrap();
+    let newer =
+        |key: &str| stead_incus::types::Config::from([(key.to_owned(), r#"{"schema":2}"#.to_owned())]);
+    let refused =
+        |error: ChannelError| assert!(stead_os::chain(&error).ends_with("upgrade Stead"), "{error:?}");
+
+    client.patch_instance(PROJECT, "a", &newer("user.stead.rebuilding"), &Default::default()).await.unwrap();
+    refused(channels.plan_rebuild(&stable(), &[]).await.unwrap_err());
+
+    let key = "user.stead.channel.tiny/stable";
+    client.change_config(|_| Some(newer(key))).await.unwrap();
+    refused(channels.set(&stable(), &image(&client, dir.path(), "next").await, NOW).await.unwrap_err());
+    refused(channels.roll_back(&stable()).await.unwrap_err());
+    assert_eq!(client.server().await.unwrap().value.config[key], newer(key)[key]);
+    assert_eq!(channels.target(&stable()).await.unwrap(), current);
 }

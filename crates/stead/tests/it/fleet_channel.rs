@@ -9,7 +9,7 @@ use crate::{
 use serde_json::Value;
 use stead_incus::{
     Client,
-    requests::instances::{NewInstance, StateAction},
+    requests::instances::{InstanceSource, NewInstance, StateAction},
 };
 use stead_testkit::{image, parts::Parts, wait::SOON};
 
@@ -21,6 +21,7 @@ fn channels_of_incus_6() {
     let mut parts = Parts::new();
     parts.run("forward and back", || forward_and_back(&f));
     parts.run("rebuild", || rebuild(&f));
+    parts.run("bad image", || bad_image(&f));
     parts.run("another cluster", || another_cluster(&f));
     parts.end();
     f.w.down(f.name);
@@ -100,6 +101,43 @@ fn rebuild(f: &Fleet) {
     assert_eq!((c2.status.as_str(), c2.location.as_str()), ("Running", "node2"));
     assert!(c2.config["volatile.base_image"] == image && now("c1").config["volatile.base_image"] != image);
     assert!(!c2.config.contains_key("user.stead.rebuilding"));
+}
+
+/// An image that cannot be unpacked harms no instance, and an instance that has lost its root disk is restored.
+fn bad_image(f: &Fleet) {
+    let files = image::tiny(&f.w.state, "truncated").unwrap();
+    let rootfs = std::fs::File::options().write(true).open(&files.rootfs).unwrap();
+    rootfs.set_len(rootfs.metadata().unwrap().len() / 2).unwrap();
+    let bad =
+        f.runtime.block_on(f.client.upload_image(PROJECT, &files.metadata, Some(&files.rootfs))).unwrap();
+    let c2 = || f.runtime.block_on(f.client.instance_full(PROJECT, "c2")).unwrap();
+    let incus = |args: &[&str]| f.w.exec(f.name, "node2", &[&["incus"], args].concat());
+    incus(&["exec", "c2", "--", "sh", "-c", "echo kept >/root/file"]);
+    incus(&["config", "set", "c2", &format!("user.stead.channel={STABLE}")]);
+    let before = c2();
+    f.channel_ok(&["set", STABLE, &bad]);
+    let said = f.channel(&["rebuild", STABLE], f.name);
+    assert!(said.code == 1 && said.stderr.contains("no test instance can be created"), "{said:?}");
+    assert_eq!((c2().state.unwrap().pid, f.instances().len()), (before.state.as_ref().unwrap().pid, 2));
+
+    // The state of a run that was killed while the engine's rebuild failed.
+    let from = &before.config["volatile.base_image"];
+    let note = serde_json::json!({ "from": from, "channel": STABLE, "ran": true, "had_address": false, "copied": true });
+    incus(&["stop", "--force", "c2"]);
+    incus(&["copy", "c2", "c2-before", "--target", "node2", "--config", "user.stead.copy-of=c2"]);
+    incus(&["config", "set", "c2", &format!("user.stead.rebuilding={note}")]);
+    f.runtime
+        .block_on(f.client.rebuild_instance(PROJECT, "c2", &InstanceSource::Fingerprint(bad)))
+        .unwrap_err();
+    f.channel_ok(&["rollback", STABLE]);
+    f.channel_ok(&["rebuild", STABLE]);
+    assert_eq!(incus(&["exec", "c2", "--", "cat", "/root/file"]).trim(), "kept");
+    let settings = |instance: &stead_incus::types::Instance| {
+        let mut settings = instance.writable();
+        settings.config.retain(|key, _| !key.ends_with(".host_name"));
+        (settings, instance.location.clone())
+    };
+    assert_eq!((settings(&c2()), f.instances().len()), (settings(&before), 2));
 }
 
 fn another_cluster(f: &Fleet) {

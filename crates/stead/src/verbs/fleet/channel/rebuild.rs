@@ -17,7 +17,7 @@ use stead_fleet::channel::{
 /// Make instances anew from the present version of their channel, one after the other.
 ///
 /// Only instances that say that their root disk holds no data: user.stead.rebuild=true. Settings, addresses and
-/// attached volumes stay. A copy is kept until the instance runs again, and has an address if it had one; if it does
+/// attached volumes stay. The image is tested first. A copy is kept until the instance runs again, and has an address if it had one; if it does
 /// not, it goes back to its old image, and no other instance is touched. Run again after it was killed, it continues.
 ///
 /// Example: stead fleet channel rebuild alpine/stable --remote lab
@@ -66,6 +66,7 @@ impl Run for Rebuild {
                 let tell = |event| {
                     app.output.note(match event {
                         Event::Begins(instance) => format!("rebuilding {instance}"),
+                        Event::Restores(instance) => format!("restoring {instance} from its copy"),
                         Event::Done(instance) => format!("{instance} has image {}", short(&plan.image)),
                     });
                 };
@@ -90,7 +91,10 @@ impl Run for Rebuild {
 
 fn text(plan: &Plan) -> String {
     let image = short(&plan.image);
-    let rebuilt = plan.instances.iter().map(|id| format!("{id}: rebuild from {image}\n"));
+    let rebuilt = plan
+        .instances
+        .iter()
+        .map(|id| format!("{id}: rebuild from {image}, which deletes the contents of its root disk\n"));
     let staying = plan.staying.iter().map(|(id, why)| format!("{id} stays: {why}\n"));
     let text: String = rebuilt.chain(staying).collect();
     if text.is_empty() { format!("every instance of {} has image {image}\n", plan.channel) } else { text }

@@ -66,6 +66,9 @@ impl<'a> Source<'a> {
 
 impl Run for Set {
     fn run(self, app: &App) -> Result<Exit> {
+        if self.vm && (self.from.is_some() || !self.image.contains(':') || self.image.starts_with("store:")) {
+            return Err(Error::bad_input("--vm applies only to an image from an image server"));
+        }
         app.wait(async {
             let client = self.place.client(app).await?;
             let channels = self.place.channels(&client).await?;

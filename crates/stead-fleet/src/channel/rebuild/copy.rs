@@ -1,0 +1,245 @@
+//! The helper instances of a rebuild: the probe that proves the image, and the copy that is restored after a failure.
+//!
+//! The engines delete the root volume before they unpack the new image (`rebuildCommon` in `driver_common.go`). If that
+//! fails, the instance can only be deleted. It is then created again from its copy, with settings that were saved on the
+//! copy beforehand. The copy is not changed otherwise, so a restore can be repeated after an interruption at any point.
+
+use super::{COPY_OF, NOTE, Note, Work, helper_name, lost_by_deletion, name_of_copy};
+use crate::{
+    channel::{ChannelError, asking, encode, read_setting, short},
+    power,
+};
+use serde::{Deserialize, Serialize};
+use stead_incus::{
+    requests::instances::{InstanceSource, NewInstance},
+    types::{Config, Devices, Instance, InstanceKind, InstancePut},
+};
+use stead_model::format::{Format, Stored};
+
+/// The copy's setting that holds [`Saved`] while a restore is in progress.
+const SAVED: &str = "user.stead.restoring";
+const BASE_IMAGE: &str = "volatile.base_image";
+const APPLY_TEMPLATE: &str = "volatile.apply_template";
+
+/// The name of the instance that is created from the new image as a test.
+pub(super) fn name_of_probe(name: &str) -> String {
+    helper_name(name, "-probe")
+}
+
+/// The name of the instance that is being restored from this copy, and the state of its rebuild.
+pub(super) fn restore_in_progress(copy: &Instance) -> Result<Option<(&String, Note)>, ChannelError> {
+    let name = copy.config.get(COPY_OF).filter(|name| copy.name == name_of_copy(name));
+    Ok(name.zip(Saved::of(copy)?.map(|saved| saved.note)))
+}
+
+/// The settings of an instance that is about to be deleted.
+#[derive(Debug, Serialize, Deserialize)]
+struct Saved {
+    note: Note,
+    config: Config,
+    devices: Devices,
+    expanded_devices: Devices,
+    profiles: Vec<String>,
+    description: String,
+}
+
+impl Stored for Saved {
+    const FORMAT: Format = Format::new("restore record");
+}
+
+impl Saved {
+    fn of(copy: &Instance) -> Result<Option<Self>, ChannelError> {
+        read_setting(&copy.config, SAVED, &copy.name)
+    }
+
+    /// The instance's settings, except for those that describe the root disk: the engine takes these from the copy.
+    fn new(instance: &Instance, copy: &Instance, note: &Note) -> Self {
+        let mut config = instance.config.clone();
+        config.retain(|key, _| {
+            !["image.", "volatile.idmap.", "volatile.last_state."]
+                .iter()
+                .any(|prefix| key.starts_with(prefix))
+                && ![NOTE, APPLY_TEMPLATE].contains(&key.as_str())
+        });
+        config.extend(copy.config.clone().into_iter().filter(|(key, _)| key.starts_with("image.")));
+        config.insert(BASE_IMAGE.to_owned(), note.from.clone());
+        Self {
+            note: note.clone(),
+            config,
+            devices: instance.devices.clone(),
+            expanded_devices: instance.expanded_devices.clone(),
+            profiles: instance.profiles.clone(),
+            description: instance.description.clone(),
+        }
+    }
+}
+
+fn is_root_disk(device: &Config) -> bool {
+    device.get("path").is_some_and(|path| path == "/")
+}
+
+/// A stopped sibling of an instance that has only a root disk: two instances cannot share an address or a volume.
+fn helper(instance: &Instance, name: String, source: InstanceSource) -> NewInstance {
+    let ours = instance.config.keys().filter(|key| key.starts_with("user.stead."));
+    let mut config: Config = ours.map(|key| (key.clone(), String::new())).collect();
+    config.insert(COPY_OF.to_owned(), instance.name.clone());
+    config.insert("boot.autostart".to_owned(), "false".to_owned());
+    let none = Config::from([("type".to_owned(), "none".to_owned())]);
+    let devices = instance.expanded_devices.iter();
+    NewInstance {
+        name,
+        kind: kind_of(instance),
+        source,
+        config,
+        devices: devices
+            .map(|(name, device)| (name.clone(), if is_root_disk(device) { device } else { &none }.clone()))
+            .collect(),
+        profiles: instance.profiles.clone(),
+        ..NewInstance::default()
+    }
+}
+
+fn kind_of(instance: &Instance) -> InstanceKind {
+    match instance.kind.as_str() {
+        "virtual-machine" => InstanceKind::VirtualMachine,
+        _ => InstanceKind::Container,
+    }
+}
+
+fn copy_source(name: &str) -> InstanceSource {
+    InstanceSource::Copy {
+        name: name.to_owned(),
+        project: None,
+        instance_only: true,
+        refresh: false,
+        allow_inconsistent: false,
+    }
+}
+
+fn member_of(instance: &Instance) -> Option<&str> {
+    Some(instance.location.as_str()).filter(|member| !["", "none"].contains(member))
+}
+
+impl Work<'_> {
+    /// Proves that the image unpacks on the instance's member, into its pool and within its disk's size.
+    pub(super) async fn probe(&self, instance: &Instance, image: &str) -> Result<(), ChannelError> {
+        let name = name_of_probe(&self.id.name);
+        let mut probe = helper(instance, name.clone(), InstanceSource::Fingerprint(image.to_owned()));
+        // A project with limits accepts only instances that have them.
+        probe
+            .config
+            .extend(instance.config.clone().into_iter().filter(|(key, _)| key.starts_with("limits.")));
+        let created = self.client.create_instance(&self.id.project, member_of(instance), &probe).await;
+        let removed = self.remove_helper(&name).await;
+        created.map_err(|source| ChannelError::Probe {
+            instance: self.id.clone(),
+            image: short(image).to_owned(),
+            source: Box::new(source),
+        })?;
+        removed
+    }
+
+    /// Copies an intact, stopped instance. Replaces an earlier copy.
+    pub(super) async fn copy(&self, instance: &Instance) -> Result<(), ChannelError> {
+        let name = name_of_copy(&self.id.name);
+        self.remove_helper(&name).await?;
+        let copy = helper(instance, name, copy_source(&self.id.name));
+        let copied = self.client.create_instance(&self.id.project, member_of(instance), &copy).await;
+        copied.map_err(asking("copy the instance before its rebuild"))
+    }
+
+    pub(super) async fn find(&self, name: &str) -> Result<Option<Instance>, ChannelError> {
+        match self.client.instance(&self.id.project, name).await {
+            Err(e) if e.is_not_found() => Ok(None),
+            found => Ok(Some(found.map_err(asking("get the instance or its copy"))?.value)),
+        }
+    }
+
+    /// The instance of this name, if a rebuild of this instance created it.
+    pub(super) async fn find_helper(&self, name: &str) -> Result<Option<Instance>, ChannelError> {
+        Ok(self.find(name).await?.filter(|found| found.config.get(COPY_OF) == Some(&self.id.name)))
+    }
+
+    pub(super) async fn remove_helper(&self, name: &str) -> Result<(), ChannelError> {
+        if self.find_helper(name).await?.is_none() {
+            return Ok(());
+        }
+        self.client
+            .delete_instance(&self.id.project, name)
+            .await
+            .map_err(asking("delete the instance's copy"))
+    }
+
+    /// Replaces the instance, which may be missing or have no root disk, with a new copy of its copy. It is stopped
+    /// afterwards, and its note says that the copy is no longer needed.
+    pub(super) async fn restore(&self, note: &mut Note) -> Result<(), ChannelError> {
+        let (project, name) = (&self.id.project, &self.id.name);
+        let unfit = |why: String| ChannelError::Unfit { instance: self.id.clone(), why };
+        let copy = self.find_helper(&name_of_copy(name)).await?;
+        let copy = copy.ok_or_else(|| unfit("its copy is missing".to_owned()))?;
+        let now = match self.find(name).await? {
+            Some(_) => Some(self.look().await?),
+            None => None,
+        };
+        // An instance with this setting was created by an interrupted restore, and does not have the original settings.
+        let saved = match now.as_ref().filter(|now| !now.config.contains_key(COPY_OF)) {
+            Some(original) => Saved::new(original, &copy, note),
+            None => Saved::of(&copy)?.ok_or_else(|| unfit("its copy has no saved settings".to_owned()))?,
+        };
+        if let Some(now) = &now {
+            if let Some(why) = lost_by_deletion(now) {
+                return Err(unfit(why));
+            }
+            let text = encode(&saved);
+            self.set_key(&copy.name, SAVED, Some(text))
+                .await
+                .map_err(asking("save the instance's settings"))?;
+            if power::is_running(now) {
+                self.kill().await.map_err(asking("stop the instance"))?;
+            }
+            self.client
+                .delete_instance(project, name)
+                .await
+                .map_err(asking("delete the damaged instance"))?;
+        }
+
+        // The engine merges the copy's settings and masked devices into the request. All devices are therefore given
+        // here, which also reserves addresses under the original MAC addresses, and the update below removes the rest.
+        let mut config = saved.config.clone();
+        config.insert(NOTE.to_owned(), encode(&*note));
+        config.insert(COPY_OF.to_owned(), name.clone());
+        config.insert("boot.autostart".to_owned(), "false".to_owned());
+        let new = NewInstance {
+            name: name.clone(),
+            kind: kind_of(&copy),
+            source: copy_source(&copy.name),
+            config,
+            devices: saved.expanded_devices.clone(),
+            profiles: saved.profiles.clone(),
+            ..NewInstance::default()
+        };
+        let created = self.client.create_instance(project, member_of(&copy), &new).await;
+        created.map_err(asking("create the instance from its copy"))?;
+
+        let restored = Note { copied: false, ..note.clone() };
+        let original = |now: &Instance| {
+            // Projects with limits forbid changing volatile keys, so these stay as the engine has set them.
+            let is_volatile = |key: &String| key.starts_with("volatile.");
+            let mut config = now.config.clone();
+            config.retain(|key, _| is_volatile(key) && key != APPLY_TEMPLATE);
+            config.extend(saved.config.clone().into_iter().filter(|(key, _)| !is_volatile(key)));
+            config.insert(NOTE.to_owned(), encode(&restored));
+            InstancePut {
+                config,
+                devices: saved.devices.clone(),
+                profiles: saved.profiles.clone(),
+                description: saved.description.clone(),
+                ..now.writable()
+            }
+        };
+        let updated = self.client.change_instance(project, name, original).await;
+        updated.map_err(asking("restore the instance's settings"))?;
+        *note = restored;
+        self.set_key(&copy.name, SAVED, None).await.map_err(asking("update the instance's copy"))
+    }
+}
