@@ -150,7 +150,13 @@ fn sudo(context: &Context) -> Finding {
     // The rule covers the program with these arguments, not the program alone.
     let called = [context.program.as_os_str(), "one".as_ref(), "run".as_ref(), "poll".as_ref()];
     let ask = ["sudo", "-n", "-l", "--"];
-    let no = |why: &str| format!("{why}: put into /etc/sudoers.d/stead-one: {rule}");
+    let no = |why: &str| match &rule {
+        Some(rule) => format!("{why}: put into /etc/sudoers.d/stead-one: {rule}"),
+        None => format!(
+            "{why}, and sudoers cannot name {:?}: install it as /usr/local/bin/stead",
+            context.program
+        ),
+    };
     if context.user.is_some() {
         return finding("sudo", true, Verdict::Bad, "this was called by sudo", "");
     }
@@ -173,7 +179,7 @@ fn sudo(context: &Context) -> Finding {
 /// The user that OpenNebula is on its hosts.
 const ONEADMIN: &str = "oneadmin";
 
-/// The rule that oneadmin needs.
-pub fn sudoers(program: &Path) -> String {
-    format!("oneadmin ALL=(root) NOPASSWD: {} one run *", program.display())
+/// The rule that oneadmin needs; `None` if the program's path cannot be written in sudoers.
+fn sudoers(program: &Path) -> Option<String> {
+    Some(format!("oneadmin ALL=(root) NOPASSWD: {} one run *", crate::quoting::sudoers_path(program)?))
 }

@@ -6,7 +6,9 @@
 //! changed after the installation is kept. Source of the layouts: `install.sh` of OpenNebula 5.8 to 7.4, which gives
 //! each hypervisor its own copies of what it shares with others.
 
-use crate::{engine::Driver, monitor::Probe, scripts::SCRIPTS};
+mod legacy;
+
+use crate::{engine::Driver, monitor::Probe, quoting::single_quoted, scripts::SCRIPTS};
 use serde::Serialize;
 use std::{
     fs, io,
@@ -33,12 +35,16 @@ pub enum Layout {
     Grouped,
 }
 
+const LAYOUTS: [Layout; 2] = [Layout::Grouped, Layout::Flat];
+
 /// What was found in the remotes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
     layout: Layout,
     /// The shared files of OpenNebula that were found, each with its path below the remotes.
     sources: Vec<(Shared, PathBuf)>,
+    /// What is missing or unexpected, and does not prevent the installation.
+    pub warnings: Vec<String>,
 }
 
 /// One file, link or directory of the installation.
@@ -87,6 +93,33 @@ impl Step {
             | Self::Directory { path }
             | Self::Aside { path }
             | Self::Configuration { path, .. } => path,
+        }
+    }
+
+    /// Whether the file at this step's path was installed by any release, and may be removed.
+    fn is_installed(&self, remotes: &Path) -> bool {
+        let path = remotes.join(self.path());
+        match self {
+            Self::Script { .. } => fs::read_to_string(&path).is_ok_and(|t| t.contains(MARK)),
+            // A changed configuration is its administrator's.
+            Self::Configuration { text, .. } => fs::read_to_string(&path).is_ok_and(|t| t == *text),
+            // So is a link to anything but a file of the same name among OpenNebula's probes.
+            Self::Link { .. } => fs::read_link(&path).is_ok_and(|target| {
+                let mut below =
+                    target.iter().skip_while(|part| *part == "..").filter_map(|part| part.to_str());
+                let is_source = |directory: &str| {
+                    legacy::SOURCES.contains(&directory)
+                        || directory
+                            .split(['-', '.'])
+                            .next()
+                            .is_some_and(|driver| REFERENCES.contains(&driver))
+                };
+                target.starts_with("..")
+                    && target.file_name() == path.file_name()
+                    && below.next() == Some("im")
+                    && below.next().is_some_and(is_source)
+            }),
+            Self::Directory { .. } | Self::Aside { .. } => false,
         }
     }
 }
@@ -263,27 +296,57 @@ impl Shared {
     }
 }
 
-/// Looks at the remotes.
+/// Detects the layout of the remotes, and finds OpenNebula's shared files in them.
 ///
 /// # Errors
-/// They belong to no known release, or lack a file that every release has.
+/// They belong to no known release, or lack a file that every release has. An existing installation can always be
+/// upgraded: the first release checked neither.
 pub fn look(remotes: &Path) -> Result<Found, InstallError> {
-    let layouts = [Layout::Grouped, Layout::Flat];
-    let layout = layouts.into_iter().find(|l| remotes.join(l.starter()).exists());
-    let layout = layout.ok_or_else(|| InstallError::NoRemotes(remotes.to_owned()))?;
-    let mut sources = Vec::new();
+    let installed = LAYOUTS.into_iter().find(|layout| {
+        let probes = remotes.join("im/lxd-probes.d");
+        layout
+            .own()
+            .iter()
+            .any(|(file, _)| fs::read_to_string(probes.join(file)).is_ok_and(|t| t.contains(MARK)))
+    });
+    let layout = detect(remotes).or(installed).ok_or_else(|| InstallError::NoRemotes(remotes.to_owned()))?;
+    let found = look_as(remotes, layout);
+    let is_missing = |shared: &&Shared| shared.always && !found.sources.iter().any(|(s, _)| s == *shared);
+    match layout.shared().iter().find(is_missing).filter(|_| installed.is_none()) {
+        Some(Shared { file, suffix, .. }) => {
+            Err(InstallError::Missing { remotes: remotes.to_owned(), file, suffix })
+        }
+        None => Ok(found),
+    }
+}
+
+/// Finds OpenNebula's shared files for a given layout. Anything unexpected is only a warning.
+pub fn look_as(remotes: &Path, layout: Layout) -> Found {
+    let mut found = Found { layout, sources: Vec::new(), warnings: Vec::new() };
+    if let Some(detected) = detect(remotes).filter(|detected| *detected != layout) {
+        let starter = detected.starter();
+        found
+            .warnings
+            .push(format!("the remotes have {starter}, which does not run probes in the chosen layout"));
+    }
     for shared in layout.shared() {
+        let name = Path::new(shared.file).file_name().unwrap_or_default();
         let paths = REFERENCES.iter().map(|driver| shared.below(driver));
-        match paths.into_iter().find(|path| remotes.join(path).is_file()) {
-            Some(path) => sources.push((*shared, path)),
+        let mut paths =
+            paths.chain(legacy::SOURCES.map(|directory| Path::new("im").join(directory).join(name)));
+        match paths.find(|path| remotes.join(path).is_file()) {
+            Some(path) => found.sources.push((*shared, path)),
             None if shared.always => {
-                let (remotes, file, suffix) = (remotes.to_owned(), shared.file, shared.suffix);
-                return Err(InstallError::Missing { remotes, file, suffix });
+                found.warnings.push(format!("OpenNebula's {} was not found, and is not linked", shared.file));
             }
             None => {}
         }
     }
-    Ok(Found { layout, sources })
+    found
+}
+
+fn detect(remotes: &Path) -> Option<Layout> {
+    LAYOUTS.into_iter().find(|layout| remotes.join(layout.starter()).exists())
 }
 
 /// Everything to install. `program` is the path of this program on the hosts.
@@ -326,7 +389,7 @@ fn probe_stub(program: &Path, words: &str) -> String {
 
 /// A path as a word of the shell.
 fn word(path: &Path) -> String {
-    format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
+    single_quoted(&path.to_string_lossy())
 }
 
 /// The PCI devices reported to OpenNebula: none, as in its own file.
@@ -372,7 +435,7 @@ pub const LXDRC: &str = "\
 /// # Errors
 /// The first file that cannot be written.
 pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallError> {
-    let mut changed = Vec::new();
+    let mut changed: Vec<Change> = legacy::upgrade(remotes)?.into_iter().map(Change::Installed).collect();
     for step in steps {
         let path = remotes.join(step.path());
         let parent = path.parent().unwrap_or(remotes);
@@ -434,17 +497,9 @@ pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallErr
 /// The first file that cannot be removed.
 pub fn uninstall(remotes: &Path) -> Result<Vec<PathBuf>, InstallError> {
     let mut removed = Vec::new();
-    for step in [Layout::Grouped, Layout::Flat].into_iter().flat_map(everything) {
+    for step in legacy::steps().into_iter().chain(LAYOUTS.into_iter().flat_map(everything)) {
         let path = remotes.join(step.path());
-        let ours = match &step {
-            Step::Script { .. } => fs::read_to_string(&path).is_ok_and(|t| t.contains(MARK)),
-            // A changed configuration is its administrator's.
-            Step::Configuration { text, .. } => fs::read_to_string(&path).is_ok_and(|t| t == *text),
-            // OpenNebula installs files.
-            Step::Link { .. } => fs::read_link(&path).is_ok_and(|l| l.starts_with("..")),
-            Step::Directory { .. } | Step::Aside { .. } => false,
-        };
-        if ours {
+        if step.is_installed(remotes) {
             fs::remove_file(&path).at("remove", &path)?;
             removed.push(path.clone());
         }
@@ -467,7 +522,7 @@ pub fn uninstall(remotes: &Path) -> Result<Vec<PathBuf>, InstallError> {
 /// Every step that an installation in this layout can have.
 fn everything(layout: Layout) -> Vec<Step> {
     let sources = layout.shared().iter().map(|s| (*s, s.below(REFERENCES[0]))).collect();
-    plan(Path::new("stead"), &Found { layout, sources })
+    plan(Path::new("stead"), &Found { layout, sources, warnings: Vec::new() })
 }
 
 /// Moves a file that is not ours out of the way, and returns its new path.
@@ -643,6 +698,41 @@ mod tests {
                 }
                 script(&root.join(shared.below("kvm")), shared.file);
             }
+        }
+    }
+
+    #[test]
+    fn an_installation_of_the_first_release_is_upgraded_and_removed() {
+        for upgrade in [true, false] {
+            let remotes = tempfile::tempdir().unwrap();
+            let root = remotes.path();
+            for file in ["date.sh", "monitord-client-shepherd.sh"] {
+                script(&root.join("im/common.d").join(file), file);
+            }
+            let beacon = root.join("im/lxd-probes.d/host/beacon");
+            // The administrator's own link.
+            script(&root.join("im/site/version.sh"), "site");
+            fs::create_dir_all(beacon.join("../system")).unwrap();
+            symlink("../../../site/version.sh", beacon.join("../system/version.sh")).unwrap();
+            let before = contents(root);
+
+            script(&beacon.join("../system/stead-host-system.sh"), &stub(Path::new("/old"), "host-system"));
+            for file in ["date.sh", "monitord-client-shepherd.sh"] {
+                symlink(Path::new("../../../../im/common.d").join(file), beacon.join(file)).unwrap();
+            }
+            let old: Vec<&str> =
+                LXDRC.split("\n\n").filter(|part| !part.contains("shutdown_timeout")).collect();
+            script(&root.join("etc/vmm/lxd/lxdrc"), &old.join("\n\n"));
+            if upgrade {
+                let found = look(root).unwrap();
+                assert!(found.warnings.iter().any(|warning| warning.contains("pci.rb")), "{found:?}");
+                install(root, &plan(Path::new("/new"), &found)).unwrap();
+                assert_eq!(run(&beacon), ["date.sh"]);
+                assert_eq!(fs::read_to_string(root.join("etc/vmm/lxd/lxdrc")).unwrap(), LXDRC);
+                assert!(!contents(root).iter().any(|(_, text)| text.contains("'/old'")));
+            }
+            uninstall(root).unwrap();
+            assert_eq!(contents(root), before);
         }
     }
 

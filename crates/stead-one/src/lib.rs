@@ -17,6 +17,7 @@ pub mod instance;
 pub mod lxdrc;
 pub mod monitor;
 pub mod payload;
+mod quoting;
 pub mod raw;
 pub mod say;
 pub mod scripts;

@@ -115,11 +115,15 @@ pub enum LxdrcError {
 /// # Errors
 /// [`LxdrcError`].
 pub fn load(path: &Path) -> Result<(Lxdrc, Vec<String>), LxdrcError> {
-    let bytes = match std::fs::read(path) {
-        Ok(bytes) => bytes,
+    let mut bytes = Vec::new();
+    // One byte more than the limit makes `parse` refuse the file.
+    let read =
+        |file| std::io::Read::read_to_end(&mut std::io::Read::take(file, MAX_BYTES as u64 + 1), &mut bytes);
+    match std::fs::File::open(path).and_then(read) {
+        Ok(_) => {}
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok((Lxdrc::default(), Vec::new())),
         Err(source) => return Err(LxdrcError::Read { path: path.to_owned(), source }),
-    };
+    }
     let name = path.display().to_string();
     let text = String::from_utf8(bytes).map_err(|_| LxdrcError::NoText(name.clone()))?;
     parse(&name, &text)

@@ -31,6 +31,7 @@ use std::{
 };
 use stead_incus::Endpoint;
 use stead_model::Failure;
+use stead_model::format::{self, Format, Stored};
 
 /// Time limit for a console to listen or report an error.
 const UP_PATIENCE: Duration = Duration::from_secs(10);
@@ -59,6 +60,10 @@ pub struct Spec {
     pub height: u16,
     /// Seconds without a key after which the command ends; 0: never.
     pub timeout_s: u32,
+}
+
+impl Stored for Spec {
+    const FORMAT: Format = Format::implicit("console spec");
 }
 
 impl std::fmt::Debug for Spec {
@@ -156,7 +161,7 @@ pub fn start(
         fs::create_dir_all(&directory)?;
         let _ = fs::remove_file(&file);
         let mut out = File::options().write(true).create_new(true).mode(0o600).open(&file)?;
-        out.write_all(&serde_json::to_vec(&spec)?)?;
+        out.write_all(&serde_json::to_vec(&format::encode(&spec)?)?)?;
         File::options().write(true).create(true).truncate(true).mode(0o600).open(directory.join("log"))
     })()
     .map_err(prepare)?;

@@ -73,7 +73,7 @@ pub fn serve(directory: &Path) -> io::Result<()> {
     flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
     lock.set_len(0)?;
     write!(lock, "{}", std::process::id())?;
-    let spec: Spec = serde_json::from_slice(&fs::read(directory.join("spec.json"))?)?;
+    let spec: Spec = stead_model::format::decode(fs::read(directory.join("spec.json"))?)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let ended = LocalSet::new().block_on(&runtime, console(spec));
     // A resolver or a file read that hangs must not keep the process.

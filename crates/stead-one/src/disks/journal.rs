@@ -12,6 +12,7 @@ use std::{
     os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
 };
+use stead_model::format::{self, Format, FormatError, Stored};
 use stead_os::{PathContext, PathError};
 
 /// An entry.
@@ -24,6 +25,10 @@ pub struct Entry {
     pub undo: Undo,
 }
 
+impl Stored for Entry {
+    const FORMAT: Format = Format::implicit("disk journal");
+}
+
 /// The journal of one VM.
 #[derive(Debug)]
 pub struct Journal {
@@ -32,10 +37,10 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens the journal in `directory`, which is created if it is missing. The first malformed line ends it.
+    /// Opens the journal in `directory`, which is created if it is missing. An incomplete last line is dropped.
     ///
     /// # Errors
-    /// The directory cannot be created or the file cannot be read.
+    /// The directory cannot be created or the file cannot be read, is invalid, or is from a newer release.
     pub fn open(directory: &Path) -> Result<Self, DiskError> {
         fs::create_dir_all(directory).at("make", directory)?;
         // The VM's disks are mounted below: their files, and programs that act as their owner, are for the VM alone.
@@ -46,7 +51,8 @@ impl Journal {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => String::new(),
             Err(e) => return Err(PathError::new("read", &path)(e).into()),
         };
-        let mut journal = Self { path, entries: parse(&text) };
+        let entries = parse(&text).map_err(std::io::Error::from).at("read", &path)?;
+        let mut journal = Self { path, entries };
         if !text.is_empty() && !text.ends_with('\n') {
             journal.rewrite()?;
         }
@@ -62,7 +68,8 @@ impl Journal {
     /// It cannot be written.
     pub fn add(&mut self, disk: DiskId, undo: Undo) -> Result<(), DiskError> {
         let entry = Entry { disk, undo };
-        let mut line = serde_json::to_string(&entry).unwrap_or_default();
+        let mut line =
+            format::encode(&entry).map_err(std::io::Error::from).at("write", &self.path)?.to_string();
         line.push('\n');
         let open = OpenOptions::new().append(true).create(true).mode(0o600).open(&self.path);
         open.and_then(|mut f| f.write_all(line.as_bytes())).at("write", &self.path)?;
@@ -91,7 +98,7 @@ impl Journal {
         let write = || {
             let mut file = File::create(&beside)?;
             for entry in &self.entries {
-                serde_json::to_writer(&mut file, entry)?;
+                serde_json::to_writer(&mut file, &format::encode(entry)?)?;
                 file.write_all(b"\n")?;
             }
             fs::rename(&beside, &self.path)
@@ -100,10 +107,8 @@ impl Journal {
     }
 }
 
-fn parse(text: &str) -> Vec<Entry> {
-    text.split_inclusive('\n')
-        .map_while(|line| line.strip_suffix('\n').and_then(|l| serde_json::from_str(l).ok()))
-        .collect()
+fn parse(text: &str) -> Result<Vec<Entry>, FormatError> {
+    text.split_inclusive('\n').filter(|line| line.ends_with('\n')).map(format::decode).collect()
 }
 
 #[cfg(test)]
@@ -133,5 +138,15 @@ mod tests {
         assert_eq!(Journal::open(dir.path()).unwrap().entries().len(), 1);
         journal.retain(|_| false).unwrap();
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn a_journal_of_a_newer_release_is_refused_and_left_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let text = "{\"disk\":0,\"undo\":\"later\"}\n{\"disk\":1,";
+        fs::write(dir.path().join("journal"), text).unwrap();
+        let error = stead_os::chain(&Journal::open(dir.path()).unwrap_err());
+        assert!(error.ends_with("upgrade Stead"), "{error}");
+        assert_eq!(fs::read_to_string(dir.path().join("journal")).unwrap(), text);
     }
 }

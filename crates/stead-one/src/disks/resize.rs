@@ -27,7 +27,10 @@ impl Mapper<'_> {
         }
         for undo in self.undos(disk) {
             match undo {
-                Undo::EndExport { pidfile, .. } => {
+                // QEMU's resize also shrinks an image, which discards the end of its filesystem.
+                Undo::EndExport { pidfile, at }
+                    if fs::metadata(at).at("look at", at)?.len() < size_mib << 20 =>
+                {
                     export::grow(&export::control(pidfile), size_mib << 20).await?;
                 }
                 Undo::DisconnectNbd { .. } => {

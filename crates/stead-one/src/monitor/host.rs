@@ -1,6 +1,6 @@
 //! Properties and usage of the host, from /proc and /sys.
 
-use super::text::quoted;
+use super::text::{quoted, value};
 use crate::engine::Driver;
 use std::{fmt::Write as _, fs, thread, time::Duration};
 
@@ -21,9 +21,9 @@ pub fn host_system(driver: Driver) -> String {
     let mut put = |name: &str, value: &dyn std::fmt::Display| {
         let _ = writeln!(out, "{name}={value}");
     };
-    put("ARCH", &quoted(&uname.machine().to_string_lossy()));
+    put("ARCH", &value(&uname.machine().to_string_lossy()));
     put("MODELNAME", &format!("\"{}\"", quoted(&field("model name"))));
-    put("HOSTNAME", &quoted(&uname.nodename().to_string_lossy()));
+    put("HOSTNAME", &value(&uname.nodename().to_string_lossy()));
     put("HYPERVISOR", &driver.name());
     put("TOTALCPU", &(cores(&read("/proc/stat")) * 100));
     put("CPUSPEED", &mhz);

@@ -126,6 +126,12 @@ pub(super) fn quoted(text: &str) -> String {
     text.chars().filter(|c| !c.is_control() && *c != '"' && *c != '\\').collect()
 }
 
+/// Text as the value of an attribute, in quotes unless it is a plain name.
+pub(super) fn value(text: &str) -> String {
+    let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    if is_plain { text.to_owned() } else { format!("\"{}\"", quoted(text)) }
+}
+
 fn pack(text: &str) -> String {
     base64::engine::general_purpose::STANDARD.encode(text)
 }
@@ -150,10 +156,10 @@ pub fn poll_line(seen: &Seen) -> String {
 pub(super) fn poll_all(seen: &[Seen], driver: Driver, templates: bool) -> String {
     let mut out = String::from("VM_POLL=YES");
     for s in seen.iter().filter(|s| s.shown == Shown::Yes) {
-        let _ = write!(out, "\nVM=[ ID={}, DEPLOY_ID={}, ", s.id(), s.name);
+        let _ = write!(out, "\nVM=[ ID={}, DEPLOY_ID={}, ", s.id(), value(&s.name));
         if s.vm.is_none() && templates {
             let template = pack(&import_template(s, driver));
-            let _ = write!(out, "VM_NAME={}, IMPORT_TEMPLATE=\"{template}\", ", s.name);
+            let _ = write!(out, "VM_NAME={}, IMPORT_TEMPLATE=\"{template}\", ", value(&s.name));
         }
         let _ = write!(out, "POLL=\"{}\" ]", poll_line(s));
     }
@@ -169,7 +175,7 @@ pub fn status(seen: &[Seen], at_work: &BTreeSet<String>) -> String {
         out.push_str("SYNC_STATE=yes\nMISSING_STATE=POWEROFF\n");
     }
     for s in seen.iter().filter(|s| s.shown == Shown::Yes) {
-        let (id, name, state) = (s.id(), &s.name, s.state.word());
+        let (id, name, state) = (s.id(), quoted(&s.name), s.state.word());
         let _ = writeln!(out, "VM = [ ID=\"{id}\", DEPLOY_ID=\"{name}\", STATE=\"{state}\" ]");
     }
     out
@@ -186,7 +192,13 @@ pub(super) fn monitor_lines(seen: &[Seen]) -> String {
             s.sent,
             s.cpu()
         );
-        let _ = writeln!(out, "VM = [ ID={}, DEPLOY_ID={}, MONITOR=\"{}\" ]", s.id(), s.name, pack(&monitor));
+        let _ = writeln!(
+            out,
+            "VM = [ ID={}, DEPLOY_ID={}, MONITOR=\"{}\" ]",
+            s.id(),
+            value(&s.name),
+            pack(&monitor)
+        );
     }
     out
 }
@@ -199,7 +211,7 @@ pub(super) fn wild_lines(seen: &[Seen], driver: Driver) -> String {
         let _ = writeln!(
             out,
             "VM = [ ID=-1, DEPLOY_ID={0}, VM_NAME={0}, IMPORT_TEMPLATE=\"{template}\" ]",
-            s.name
+            value(&s.name)
         );
     }
     out
@@ -356,5 +368,23 @@ mod tests {
         assert_eq!(allowance("150%"), Some(1.5));
         assert_eq!(count_cpus("0-1,5"), Some(3));
         assert_eq!(count_cpus("3-1"), None);
+    }
+
+    #[test]
+    fn a_name_cannot_add_lines_or_attributes() {
+        let name = "x\", ID=7 ]\nVM = [ ID=8".to_owned();
+        let seen = [Seen::of(&Instance { name, status: "Running".into(), ..Instance::default() })];
+        let status = status(&seen, &BTreeSet::new());
+        for text in [
+            poll_all(&seen, Driver::Incus, true),
+            status,
+            monitor_lines(&seen),
+            wild_lines(&seen, Driver::Incus),
+        ] {
+            assert!(
+                text.contains("DEPLOY_ID=\"x, ID=7 ]VM = [ ID=8\",") && !text.contains("\nVM = [ ID=8"),
+                "{text}"
+            );
+        }
     }
 }

@@ -48,8 +48,8 @@ impl Work for Deploy {
 impl Job<'_, '_> {
     /// Refuses a VM that a migration sent to another host, unless that host has nothing of it.
     fn require_not_sent(&mut self, vm: &Vm, here: &str) -> Result<(), ScriptError> {
-        let directory = self.place.vm(vm.id, vm.datastore).ok();
-        let Some((host, checkpoint)) = directory.and_then(|d| save::sent_to(&d)) else { return Ok(()) };
+        let Ok(directory) = self.place.vm(vm.id, vm.datastore) else { return Ok(()) };
+        let Some((host, checkpoint)) = save::sent_to(&directory)? else { return Ok(()) };
         if host.as_str() != here {
             self.require_free_of(vm.id, &host, &checkpoint)?;
         }
@@ -82,6 +82,10 @@ impl Job<'_, '_> {
                     "it already runs with this document: an earlier deploy finished, but its answer was lost",
                 );
                 return Ok(self.name.to_string());
+            }
+            if instance.status == "Stopped" {
+                // Removing it also deletes its snapshots and saved state.
+                self.check_deployable(vm, document).await?;
             }
             self.clear(&instance).await?;
         }

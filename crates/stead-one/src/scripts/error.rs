@@ -81,6 +81,16 @@ pub enum ScriptError {
         /// For whom.
         name: InstanceName,
     },
+    /// An action that stops the instance, which would delete it.
+    #[error(
+        "{action} is not possible for instance {name}, which is ephemeral: the engine deletes it when it stops"
+    )]
+    Ephemeral {
+        /// The requested action.
+        action: &'static str,
+        /// The instance.
+        name: InstanceName,
+    },
     /// The document names no device of this kind.
     #[error("the document has no {0}")]
     NoDevice(String),
@@ -101,6 +111,9 @@ pub enum ScriptError {
     /// What `save` wrote is not what `restore` got.
     #[error("{} was not written by save", .0.display())]
     Checkpoint(PathBuf),
+    /// A newer release wrote the checkpoint.
+    #[error(transparent)]
+    Newer(#[from] stead_model::format::NewerFormat),
     /// A VM with snapshots cannot be migrated.
     #[error("instance {0} has snapshots, which cannot move with it: delete them first")]
     Snapshots(InstanceName),
@@ -136,7 +149,7 @@ pub enum ScriptError {
     /// It is stopped on another member of the engine's cluster, whose host does not release it.
     #[error(
         "instance {name} is stopped on member {member} of the engine's cluster, where its disks may still be mounted, and \
-         that host does not release it ({said}): run this there, as root: {command}"
+         that host does not release it ({said}): run this there as root, which deletes the instance and its snapshots but not its disks: {command}"
     )]
     NotReleased {
         /// Which.

@@ -150,7 +150,9 @@ impl Job<'_, '_> {
             .or_else(|| members.iter().find(|m| short(&m.server_name) == short(destination.as_str())))
             .map(|m| m.server_name.clone())
             .ok_or_else(|| refused(&format!("{destination} is not a member of its cluster")))?;
-        let running = self.instance().await?.status == "Running";
+        let instance = self.instance().await?;
+        self.require_persistent(&instance, "migrating")?;
+        let running = instance.status == "Running";
         let by_copies = running && client.has(Feature::RefreshMigration).await.map_err(EngineError::from)?;
         if running && !by_copies {
             self.engine.set_state(&self.name, StateAction::Stop).await?;

@@ -10,6 +10,7 @@ use crate::{
     document::{DiskKind, Vm},
     ids::{HostName, VmId},
     instance,
+    quoting::shell_word,
     say::{FAILURE_BEGINS, FAILURE_ENDS},
 };
 use std::{
@@ -59,7 +60,8 @@ fn command_line(
     line.extend(SSH_OPTIONS.iter().flat_map(|option| ["-o".to_owned(), (*option).to_owned()]));
     line.extend(["--".to_owned(), host.to_string()]);
     line.push(path_word(&script)?);
-    line.extend(arguments.iter().cloned());
+    // ssh joins its arguments into a command line for the remote shell.
+    line.extend(arguments.iter().map(|argument| shell_word(argument)));
     Ok(line)
 }
 
@@ -144,17 +146,25 @@ pub(super) fn release(words: &Words<'_>) -> Parsed {
 }
 
 impl Job<'_, '_> {
-    /// Checks what a restore would find out only when the VM is stopped already.
-    async fn ready(&mut self, vm: &Vm, document: &str) -> Result<(), ScriptError> {
+    /// Checks the document, the storage pool and the VM's disk files, without changing anything.
+    pub(super) async fn check_deployable(&mut self, vm: &Vm, document: &str) -> Result<(), ScriptError> {
         let mut facts = self.engine.facts(self.rc, vm).await?;
         let directory = self.place.vm(vm.id, vm.datastore)?;
         facts.mountpoints = self.others(vm).into_iter().collect();
-        // PCI devices are checked at the restore.
+        // PCI devices are checked when the instance is created.
         let without = Vm { pci: Vec::new(), ..vm.clone() };
         instance::wanted(&without, document, &facts)?;
-        for disk in vm.disks.iter().filter(|d| matches!(d.kind, DiskKind::File | DiskKind::Block)) {
+        for disk in
+            vm.disks.iter().filter(|d| !d.is_swap() && matches!(d.kind, DiskKind::File | DiskKind::Block))
+        {
             self.place.source(&directory, disk)?;
         }
+        Ok(())
+    }
+
+    /// Checks what a restore would find out only when the VM is stopped already.
+    async fn ready(&mut self, vm: &Vm, document: &str) -> Result<(), ScriptError> {
+        self.check_deployable(vm, document).await?;
         let missing = |bridge: &&String| !self.context.sys.join("class/net").join(bridge).exists();
         match vm.nics.iter().filter_map(|n| n.bridge.as_ref()).find(missing) {
             Some(bridge) => Err(ScriptError::Refused(format!("there is no bridge {bridge} on this host"))),
@@ -208,7 +218,8 @@ impl Job<'_, '_> {
         self.log.info(format_args!("instance {} is stopped on member {member}: released there", self.name));
         let mut said = String::new();
         for host in self.engine.names_of(member).await? {
-            let host: HostName = host.parse()?;
+            // A member's name need not be a host name; its address follows.
+            let Ok(host) = host.parse::<HostName>() else { continue };
             match self.ask_release(&host, member, vm)? {
                 Peer::Done if self.find().await?.is_none() => return Ok(()),
                 Peer::Done => said = format!("{host} has released it, but the engine still has it"),
@@ -220,7 +231,8 @@ impl Job<'_, '_> {
             }
         }
         let script = self.context.remotes().join("vmm").join(self.context.driver().name()).join("release");
-        let command = format!("{} {} {member} {member} {vm} {member}", script.display(), self.name);
+        let (script, word) = (shell_word(&script.to_string_lossy()), shell_word(member));
+        let command = format!("{script} {} {word} {word} {vm} {word}", self.name);
         Err(ScriptError::NotReleased { name: self.name.clone(), member: member.to_owned(), said, command })
     }
 }

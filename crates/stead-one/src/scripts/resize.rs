@@ -25,7 +25,9 @@ pub(super) fn resize_disk(words: &Words<'_>) -> Parsed {
 }
 
 fn size(text: &str) -> Result<u64, IdError> {
-    text.parse().map_err(|_| IdError::new("the disk's size", text, "a number of megabytes"))
+    // The size in bytes must fit a file offset.
+    let size = text.parse().ok().filter(|size_mib| *size_mib < 1 << 43);
+    size.ok_or_else(|| IdError::new("the disk's size", text, "a number of megabytes"))
 }
 
 impl Job<'_, '_> {

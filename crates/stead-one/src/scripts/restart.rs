@@ -24,6 +24,7 @@ impl Job<'_, '_> {
     /// and stopped by the second.
     pub(super) async fn restart(&mut self, force: bool) -> Result<(), ScriptError> {
         let instance = self.instance().await?;
+        self.require_persistent(&instance, "restarting")?;
         let kept = kept_document(&instance, &self.name)?.map(|(vm, _)| vm);
         let is_second = self.context.restarts_twice() && self.take_half_way()?;
         if !is_second {

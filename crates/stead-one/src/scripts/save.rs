@@ -19,12 +19,16 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_incus::{requests::instances::StateAction, types::Config};
+use stead_model::format::Format;
 use stead_os::{PathContext, PathError};
 
 /// OpenNebula's name for the file, in the VM's directory.
 pub(super) const CHECKPOINT: &str = "checkpoint";
 /// A checkpoint holds a document and a map of user ids.
 const MAX_CHECKPOINT_BYTES: u64 = 16 << 20;
+
+/// Checkpoints state their version in a key of their own, `version`.
+const FORMAT: Format = Format::implicit("checkpoint");
 
 /// What `save` writes.
 #[derive(Debug, Serialize, Deserialize)]
@@ -95,7 +99,7 @@ impl Job<'_, '_> {
     ) -> Result<(), ScriptError> {
         let instance = self.stopped().await?;
         let checkpoint = Checkpoint {
-            version: 1,
+            version: FORMAT.version(),
             stateful,
             document: instance.config.get(DOCUMENT_KEY).cloned().unwrap_or_default(),
             idmap: instance.config.get(IDMAP_KEY).filter(|m| !m.is_empty()).cloned(),
@@ -154,18 +158,19 @@ impl Job<'_, '_> {
         {
             // It has state or snapshots. From here on its disks are mounted, so it no longer counts as saved.
             self.engine.show(&self.name, Shown::Busy).await?;
-            self.map_again(&vm, &instance)?;
+            let mapped = self.map_again(&vm, &instance);
             let mut kept = Config::from([(DOCUMENT_KEY.to_owned(), instance::encode(&document))]);
             let mount = self.place.mount_of(vm.datastore);
             kept.extend(mount.map(|mount| (DATASTORE_KEY.to_owned(), mount.display().to_string())));
             let started = async {
+                mapped?;
                 self.engine.patch(&self.name, &kept).await?;
-                self.engine.set_state(&self.name, StateAction::Start).await
+                Ok::<_, ScriptError>(self.engine.set_state(&self.name, StateAction::Start).await?)
             };
             if let Err(error) = started.await {
                 self.mapper()?.unmap_all()?;
                 self.engine.show(&self.name, Shown::Saved).await?;
-                return Err(error.into());
+                return Err(error);
             }
             self.start_console(&vm)?;
             self.engine.show(&self.name, Shown::Yes).await?;
@@ -181,10 +186,17 @@ impl Job<'_, '_> {
 }
 
 /// The host that a VM was sent to, and the file that tells it: that host may run the VM.
-pub(super) fn sent_to(vm_directory: &Path) -> Option<(HostName, PathBuf)> {
+pub(super) fn sent_to(vm_directory: &Path) -> Result<Option<(HostName, PathBuf)>, ScriptError> {
     let path = vm_directory.join(CHECKPOINT);
-    let host = read(&path).ok()?.sent_to?;
-    Some((host.parse().ok()?, path))
+    match read(&path) {
+        Ok(checkpoint) => {
+            Ok(checkpoint.sent_to.map(|host| host.parse()).transpose()?.map(|host| (host, path)))
+        }
+        Err(ScriptError::File(e)) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        // Another driver's file.
+        Err(ScriptError::Checkpoint(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 fn write(path: &Path, checkpoint: &Checkpoint) -> Result<(), ScriptError> {
@@ -212,10 +224,9 @@ fn read(path: &Path) -> Result<Checkpoint, ScriptError> {
     let file = File::options().read(true).custom_flags(flags as i32).open(path).map_err(failed)?;
     let mut bytes = Vec::new();
     file.take(MAX_CHECKPOINT_BYTES).read_to_end(&mut bytes).map_err(failed)?;
-    let checkpoint: Checkpoint =
-        serde_json::from_slice(&bytes).map_err(|_| ScriptError::Checkpoint(path.to_owned()))?;
-    if checkpoint.version != 1 {
-        return Err(ScriptError::Checkpoint(path.to_owned()));
-    }
+    let invalid = || ScriptError::Checkpoint(path.to_owned());
+    let document: serde_json::Value = serde_json::from_slice(&bytes).map_err(|_| invalid())?;
+    FORMAT.check(document["version"].as_u64().filter(|version| *version > 0).ok_or_else(invalid)?)?;
+    let checkpoint = serde_json::from_value(document).map_err(|_| invalid())?;
     Ok(checkpoint)
 }

@@ -51,6 +51,11 @@ impl Job<'_, '_> {
         if !snapshots.iter().any(|s| s.name == snapshot.as_str()) {
             return Err(ScriptError::Refused(format!("instance {} has no snapshot {snapshot}", self.name)));
         }
+        self.require_persistent(&before, "reverting to a snapshot")?;
+        // After a reboot of the host, the engine would otherwise restore the files into the empty mount point.
+        if let Some(vm) = vm.as_ref().filter(|vm| !vm.is_imported()) {
+            self.map_again(vm, &before)?;
+        }
         // Its files are replaced, so it need not write anything.
         self.halt(&before, true).await?;
         let reverted = self.revert(&before, snapshot).await;
@@ -65,9 +70,10 @@ impl Job<'_, '_> {
         self.engine.brace(&self.name).await?;
         let client = &self.engine.client;
         let restored = client.restore_snapshot(PROJECT, self.name.as_str(), snapshot.as_str(), false).await;
-        restored.map_err(EngineError::from)?;
+        // A restore that failed may already have replaced the settings.
         let is_volatile = |key: &str| key.starts_with("volatile.");
-        self.engine
+        let changed = self
+            .engine
             .change(&self.name, |config, devices| {
                 // Volatile keys describe the files, above all the map of user ids.
                 config.retain(|key, _| is_volatile(key));
@@ -76,7 +82,9 @@ impl Job<'_, '_> {
                 config.insert(STATUS_KEY.to_owned(), Shown::Busy.value().to_owned());
                 devices.clone_from(&before.devices);
             })
-            .await?;
+            .await;
+        restored.map_err(EngineError::from)?;
+        changed?;
         Ok(())
     }
 

@@ -5,7 +5,7 @@ use crate::{
     console,
     disks::idmap,
     document::Vm,
-    engine::kept_document,
+    engine::{PROJECT, kept_document},
     ids::InstanceName,
     instance::{IDMAP_KEY, Shown},
 };
@@ -102,6 +102,19 @@ impl Job<'_, '_> {
         }
     }
 
+    /// Refuses an action that stops an instance in order to start it again, if stopping would delete it.
+    pub(super) fn require_persistent(
+        &self,
+        instance: &Instance,
+        action: &'static str,
+    ) -> Result<(), ScriptError> {
+        if instance.ephemeral {
+            Err(ScriptError::Ephemeral { action, name: self.name.clone() })
+        } else {
+            Ok(())
+        }
+    }
+
     pub(super) async fn show_again(&mut self) {
         if let Err(error) = self.engine.show(&self.name, Shown::Yes).await {
             self.log.error(stead_os::chain(&error));
@@ -142,6 +155,10 @@ impl Job<'_, '_> {
             }
         }
         self.mapper()?.unmap_all()?;
+        let snapshots = self.engine.client.snapshots(PROJECT, self.name.as_str()).await;
+        for snapshot in snapshots.into_iter().flatten() {
+            self.log.info(format_args!("snapshot {} is deleted with the instance", snapshot.name));
+        }
         self.engine.delete(&instance, &self.name).await?;
         self.remove_directory();
         Ok(())

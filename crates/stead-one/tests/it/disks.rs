@@ -368,6 +368,13 @@ fn qcow2_images_with_backing_files() {
             wait(mapper.grow(&vm.disks[0], &w.at(0), 400)).unwrap();
             let space = rustix::fs::statvfs(w.at(0)).unwrap();
             assert!(space.f_blocks * space.f_frsize > (330 << 20), "the image has not grown in use");
+            let exported =
+                |entry: fs::DirEntry| entry.metadata().ok().filter(|m| m.is_file()).map(|m| m.len());
+            let size =
+                || fs::read_dir(w.at(0).parent().unwrap()).unwrap().flatten().filter_map(exported).max();
+            assert_eq!(size(), Some(400 << 20));
+            wait(mapper.grow(&vm.disks[0], &w.at(0), 64)).unwrap();
+            assert_eq!(size(), Some(400 << 20), "the image was shrunk");
         }
         mapper.unmap_all().unwrap();
         w.clean();

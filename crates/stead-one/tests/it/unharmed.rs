@@ -130,3 +130,46 @@ fn only_what_is_certainly_deleted_is_cleared() {
     look();
     assert!(!mark.exists());
 }
+
+/// A guest has powered itself off, and the next deploy cannot succeed.
+#[test]
+fn a_deploy_that_cannot_succeed_keeps_the_stopped_instance() {
+    if !can_run("a_deploy_that_cannot_succeed_keeps_the_stopped_instance") {
+        return;
+    }
+    let w = Host::new();
+    assert_eq!(w.run("deploy", &DEPLOY, VM.as_bytes()).ending, Ending::Success);
+    w.fake.set_status("default", "one-7", "Stopped");
+    let missing_disk = VM.replace("<DISK_ID>2</DISK_ID>", "<DISK_ID>5</DISK_ID>");
+    assert_eq!(w.run("deploy", &DEPLOY, missing_disk.as_bytes()).ending, Ending::Failure);
+    assert!(w.fake.whereabouts("default", "one-7").is_some());
+}
+
+#[test]
+fn an_ephemeral_instance_is_not_deleted_by_a_restart() {
+    if !can_run("an_ephemeral_instance_is_not_deleted_by_a_restart") {
+        return;
+    }
+    let w = Host::new();
+    let imported = NewInstance { name: "wild".into(), ephemeral: true, ..NewInstance::default() };
+    w.fake.put_instance("default", "none", &imported, true, Usage::default());
+    for script in ["reboot", "reset"] {
+        let refused = w.run(script, &["wild", "7", "host"], io::empty());
+        assert!(refused.stderr.contains("which is ephemeral"), "{}", refused.stderr);
+        assert_eq!(w.fake.whereabouts("default", "wild").unwrap().1, "Running");
+    }
+}
+
+/// The checkpoint may say that another host runs the VM.
+#[test]
+fn a_checkpoint_of_a_newer_release_stops_a_deploy() {
+    if !can_run("a_checkpoint_of_a_newer_release_stops_a_deploy") {
+        return;
+    }
+    let w = Host::new();
+    let checkpoint = w.dir.join("ds/0/7/checkpoint");
+    fs::write(&checkpoint, r#"{"version":2}"#).unwrap();
+    let refused = w.run("deploy", &DEPLOY, VM.as_bytes());
+    assert!(refused.stderr.contains("upgrade Stead"), "{}", refused.stderr);
+    assert!(checkpoint.exists() && w.fake.whereabouts("default", "one-7").is_none());
+}

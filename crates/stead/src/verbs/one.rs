@@ -64,6 +64,9 @@ struct Install {
     /// Where this program is on the hosts [default: the same path as here]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     program: Option<PathBuf>,
+    /// Use the probe layout of OpenNebula 5.8 and 5.10 (deprecated: the layout is detected).
+    #[arg(long)]
+    old: bool,
 }
 
 #[derive(Debug, Args)]
@@ -71,6 +74,12 @@ struct Uninstall {
     /// OpenNebula's remotes.
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     remotes: PathBuf,
+    /// Deprecated: scripts are removed whichever program they call.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    program: Option<PathBuf>,
+    /// Deprecated: probes are removed in both layouts.
+    #[arg(long)]
+    old: bool,
 }
 
 #[derive(Debug, Args)]
@@ -79,7 +88,7 @@ struct Check {
     #[arg(long, value_name = "DIR", default_value = "/var/tmp/one", value_hint = ValueHint::DirPath)]
     remotes: PathBuf,
     /// The driver.
-    #[arg(long, value_enum, default_value = "lxd")]
+    #[arg(long, value_enum, ignore_case = true, default_value = "lxd")]
     driver: Driver,
     /// Print JSON.
     #[arg(long)]
@@ -158,7 +167,20 @@ impl Run for One {
             Verb::Install(args) => {
                 let remotes = remotes(context, &args.remotes)?;
                 let program = args.program.unwrap_or_else(|| context.exe.clone());
-                let steps = install::plan(&program, &install::look(&remotes)?);
+                if program
+                    .to_str()
+                    .is_none_or(|path| path.starts_with('-') || path.contains(char::is_control))
+                {
+                    return Err(Error::bad_input(format!(
+                        "--program {program:?} must be UTF-8, have no control characters, and not start with a dash"
+                    )));
+                }
+                let found = match args.old {
+                    true => install::look_as(&remotes, install::Layout::Flat),
+                    false => install::look(&remotes)?,
+                };
+                found.warnings.iter().for_each(|warning| app.output.note(format_args!("warning: {warning}")));
+                let steps = install::plan(&program, &found);
                 let changed = install::install(&remotes, &steps)?;
                 let lines = changed.iter().map(|change| match change {
                     Change::Installed(path) => format!("installed {}\n", path.display()),
@@ -169,6 +191,10 @@ impl Run for One {
                 list(app, lines.collect(), "everything is installed already")
             }
             Verb::Uninstall(args) => {
+                if args.old || args.program.is_some() {
+                    app.output
+                        .note("warning: --old and --program are deprecated: every installation is removed");
+                }
                 let removed = install::uninstall(&remotes(context, &args.remotes)?)?;
                 let lines = removed.iter().map(|path| format!("removed {}\n", path.display()));
                 list(app, lines.collect(), "nothing of the driver is installed")
