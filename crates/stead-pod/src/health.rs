@@ -204,13 +204,18 @@ fn metrics(view: &View, now: Instant) -> String {
     }
     if let Some(engine) = &view.engine {
         let state = serde_json::to_value(engine.state).unwrap_or_default();
-        let version = engine.version.as_deref().unwrap_or_default();
+        let version = label_value(engine.version.as_deref().unwrap_or_default());
         let labels = format!("{{kind=\"{}\",version=\"{version}\",state={state}}}", engine.kind);
         gauge("stead_engine", "The engine, and how far it is.", &labels, 1.0);
         let leads = f64::from(u8::from(engine.leads));
         gauge("stead_engine_leads", "Whether it leads the cluster's database.", "", leads);
     }
     text
+}
+
+/// Escapes a label value of Prometheus' text format.
+fn label_value(text: &str) -> String {
+    text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
 
 fn answer<B>(request: &Request<B>, view: &View) -> Response<Full<Bytes>> {
@@ -303,5 +308,10 @@ mod tests {
         assert!(text.contains("stead_pod_ready 0\n") && text.contains("state=\"offline\"} 1\n"), "{text}");
         // Its machine stands still.
         assert_eq!(all(&view, 5 * 3600), [false; 4]);
+    }
+
+    #[test]
+    fn label_values_are_escaped() {
+        assert_eq!(label_value("6\"} 1\nup\\"), r#"6\"} 1\nup\\"#);
     }
 }

@@ -29,6 +29,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::pki::ClusterCa;
+use stead_model::format::NewerFormat;
 use stead_model::{NodeName, pod::LAN_PORT};
 use tokio::sync::watch;
 
@@ -78,6 +79,20 @@ impl Noted {
     /// Members other than `name`.
     pub fn others(&self, name: &NodeName) -> Vec<String> {
         self.0.keys().filter(|other| *other != name.as_str()).cloned().collect()
+    }
+    /// Checks that this release knows the state that is noted for a member, and may therefore replace it.
+    ///
+    /// # Errors
+    /// A newer release wrote it.
+    pub fn check(&self, name: &NodeName) -> Result<(), NewerFormat> {
+        match self.0.get(name.as_str()).filter(|state| ![JOINS, MEMBER, EVACUATED].contains(&state.as_str()))
+        {
+            Some(state) => Err(NewerFormat::Content {
+                format: "ConfigMap of members",
+                unknown: format!("unknown state {state:?}"),
+            }),
+            None => Ok(()),
+        }
     }
     /// Whether this one was a member.
     pub fn is_member(&self, name: &NodeName) -> bool {
@@ -311,5 +326,14 @@ mod tests {
             addresses([&four, &six].into_iter()).iter().map(|a| a.ip().to_string()).collect();
         assert_eq!(found, ["10.0.0.1", "10.0.0.2", "fd00::3"]);
         assert_eq!(addresses([&slice("IPv6", &[("a-0", "fd00::1")])].into_iter()).len(), 1);
+    }
+
+    #[test]
+    fn an_unknown_state_counts_as_a_member_and_is_not_replaced() {
+        let [old, new] = ["lab-0", "lab-1"].map(|name| NodeName::new(name).unwrap());
+        let noted =
+            Noted([(old.to_string(), MEMBER.to_owned()), (new.to_string(), "later".to_owned())].into());
+        assert!(noted.check(&old).is_ok() && noted.is_member(&new));
+        assert!(noted.check(&new).unwrap_err().to_string().ends_with("upgrade Stead"));
     }
 }

@@ -322,6 +322,7 @@ async fn noted(
 ) -> Result<bool, String> {
     let name = own.node();
     let noted = kubernetes.noted().await.map_err(|e| stead_os::chain(&e))?;
+    noted.check(name).map_err(|e| e.to_string())?;
     if noted.is_evacuated(name) {
         if state == EngineState::Offline {
             return Ok(false);

@@ -186,7 +186,8 @@ impl Pod {
             disks: SERIALS.map(str::to_owned).to_vec(),
         };
         // Never inferred: a volume that is missing may only have been forgotten.
-        let is_ephemeral = file.data.ephemeral;
+        // Instances on a persistent storage volume are intact, so their records must not be deleted either.
+        let is_ephemeral = file.data.ephemeral && disks[1].is_lost;
         let disks = disks.map(|disk| disk.path);
         let machine = plan.machine(file, &lan, disks.clone());
         let origin = Origin::find(host, &machine, Path::new("/"), &mut drop)?;

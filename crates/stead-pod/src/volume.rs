@@ -114,7 +114,7 @@ pub fn both(
                 let what =
                     if now == 0 { "is gone or empty".to_owned() } else { format!("has only {}", Bytes(now)) };
                 return Err(PodError::Refused(format!(
-                    "{} {what}, and had {} when this pod's node was a member of its cluster: bring it back; or empty {} as well, and the pod begins anew",
+                    "{} {what}, and had {} when this pod's node was a member of its cluster: restore it. If it cannot be restored, empty {} as well: that deletes this member's database, and the pod starts without its instances",
                     path.display(),
                     Bytes(before),
                     volumes[0].path.display()
