@@ -12,7 +12,7 @@
 
 use crate::{
     daemon::{self, Daemon},
-    database::{Flaw, Log, Position},
+    database::{Flaw, Log, Position, replay, sqlite::Database},
     shell::Shell,
 };
 use futures_util::future::try_join_all;
@@ -286,6 +286,23 @@ pub fn end_of(copy: &Path) -> Result<Option<Position>, CopyError> {
         true => Ok(log.end()?),
         false => Err(CopyError::Missing("database/local.db")),
     }
+}
+
+/// Reconstructs the cluster's database from a member's copy. Returns `None` if the copy cannot be read, is larger than
+/// [`replay::MAX_BYTES`], or has an unknown format. Blocks.
+pub fn database_of(copy: &Path) -> Option<Database> {
+    let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(BufReader::new(File::open(copy).ok()?)));
+    let (mut files, mut remaining) = (BTreeMap::new(), replay::MAX_BYTES as u64);
+    for entry in archive.entries().ok()? {
+        let mut entry = entry.ok()?;
+        let path = entry.path().ok()?.into_owned();
+        let Ok(name) = path.strip_prefix("database/global") else { continue };
+        remaining = remaining.checked_sub(entry.size())?;
+        let mut content = Vec::new();
+        entry.read_to_end(&mut content).ok()?;
+        files.insert(name.to_string_lossy().into_owned(), content);
+    }
+    replay::replay(&files)
 }
 
 /// A new file for its owner only, in place of an earlier try.

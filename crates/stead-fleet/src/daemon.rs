@@ -81,7 +81,7 @@ impl Daemon {
     }
 
     /// From the answer to [`QUESTION`].
-    fn of(answer: &str) -> Result<Self, String> {
+    pub(crate) fn of(answer: &str) -> Result<Self, String> {
         let mut lines = answer.lines().map(str::trim);
         let mut next = || lines.next().unwrap_or_default();
         let (directory, kib, first) = (next(), next(), next());
@@ -108,7 +108,7 @@ impl Daemon {
         Self { dialect, directory, database_kib: 1, keeper: Keeper::Systemd }
     }
 
-    /// The units of systemd, in the order in which they are stopped.
+    /// The systemd service and its socket.
     fn units(&self) -> [&'static str; 2] {
         match self.dialect {
             Dialect::Incus => ["incus.service", "incus.socket"],
@@ -120,10 +120,22 @@ impl Daemon {
         words(&["sh", "-c", SIGNAL, "sh", self.dialect.facts().daemon, signal])
     }
 
-    /// Stops the daemon; its instances go on. A node of Stead's would start it again, so there it is only held.
+    /// Whether [`Self::stop`] also shuts down the member's instances. The snap's stop script always does.
+    pub fn stop_shuts_down_instances(&self) -> bool {
+        self.keeper == Keeper::Snap
+    }
+
+    /// Stops the daemon. A Stead node would restart it, so there it is only suspended.
+    ///
+    /// Packages have a unit (`incus-startup.service`, `lxd-containers.service`) that requires the socket and shuts down all
+    /// instances when it is stopped. The job mode keeps systemd from stopping that unit too. The socket is stopped first,
+    /// so that no client starts the daemon again.
     pub fn stop(&self) -> Vec<String> {
+        let [service, socket] = self.units();
         match self.keeper {
-            Keeper::Systemd => words(&["systemctl", "stop", self.units()[0], self.units()[1]]),
+            Keeper::Systemd => {
+                words(&["systemctl", "stop", "--job-mode=ignore-requirements", socket, service])
+            }
             Keeper::Snap => words(&["snap", "stop", "lxd"]),
             Keeper::Node => self.signal("STOP"),
         }
@@ -135,6 +147,16 @@ impl Daemon {
             Keeper::Systemd => words(&["systemctl", "start", self.units()[1], self.units()[0]]),
             Keeper::Snap => words(&["snap", "start", "lxd"]),
             Keeper::Node => self.signal("KILL"),
+        }
+    }
+
+    /// Commands that restart the daemon and leave its instances running, also with the snap.
+    pub fn restart(&self) -> Vec<Vec<String>> {
+        match self.keeper {
+            Keeper::Snap => vec![words(&["systemctl", "reload", "snap.lxd.daemon"])],
+            // A daemon that waits for other members is never ready, so its start is not awaited.
+            Keeper::Systemd => vec![self.stop(), [self.start(), words(&["--no-block"])].concat()],
+            Keeper::Node => vec![self.signal("KILL")],
         }
     }
 
@@ -166,17 +188,30 @@ impl Daemon {
 
     /// Has the engine run SQL on the cluster's database when it starts next, before all else.
     pub fn patch(&self, query: &str) -> Vec<String> {
-        words(&["sh", "-c", r#"echo "$2" >>"$1/database/patch.global.sql""#, "sh", &self.directory, query])
+        words(&[
+            "sh",
+            "-c",
+            r#"printf '%s\n' "$2" >>"$1/database/patch.global.sql""#,
+            "sh",
+            &self.directory,
+            query,
+        ])
     }
 
     /// Removes a member that is lost, with all that the cluster knows of it.
     pub fn forget(&self, member: &MemberName) -> Vec<String> {
-        words(&[self.dialect.client(), "cluster", "remove", "--force", "--yes", &member.0])
+        words(&[self.dialect.client(), "cluster", "remove", "--force", "--yes", &local(&member.0)])
+    }
+
+    /// Moves an instance to another member.
+    pub fn move_instance(&self, project: &str, name: &str, target: &MemberName) -> Vec<String> {
+        let (project, target) = (format!("--project={project}"), format!("--target={target}"));
+        words(&[self.dialect.client(), "move", &local(name), &project, &target])
     }
 
     /// Prints the members. Fails while the cluster does not answer.
     pub fn members(&self) -> Vec<String> {
-        words(&[self.dialect.client(), "cluster", "list"])
+        words(&[self.dialect.client(), "cluster", "list", &local("")])
     }
 
     fn admin(&self) -> &'static [&'static str] {
@@ -185,6 +220,16 @@ impl Daemon {
             Dialect::Lxd => &["lxd"],
         }
     }
+}
+
+/// Qualifies a name with the client's remote for its own host. Root's default remote may be another cluster.
+fn local(name: &str) -> String {
+    format!("local:{name}")
+}
+
+/// Quotes values as a comma-separated list of SQL strings.
+pub fn sql_list<'a>(values: impl IntoIterator<Item = &'a str>) -> String {
+    values.into_iter().map(|value| format!("'{}'", value.replace('\'', "''"))).collect::<Vec<_>>().join(", ")
 }
 
 fn words(all: &[&str]) -> Vec<String> {
@@ -223,12 +268,13 @@ mod tests {
             .flat_map(|d| [d.stop(), d.take_database(), d.start(), d.forget(&"n2".into())])
             .map(|argv| typed(&argv))
             .collect();
-        assert_eq!(typed[0], "systemctl stop incus.service incus.socket");
+        assert_eq!(typed[0], "systemctl stop --job-mode=ignore-requirements incus.socket incus.service");
         assert_eq!(typed[1], "incus admin cluster recover-from-quorum-loss -- --quiet");
         assert_eq!(typed[2], "systemctl start incus.socket incus.service");
-        assert_eq!(typed[3], "incus cluster remove --force --yes n2");
+        assert_eq!(typed[3], "incus cluster remove --force --yes local:n2");
         assert_eq!((typed[4].as_str(), typed[6].as_str()), ("snap stop lxd", "snap start lxd"));
         assert_eq!(typed[9], "env LXD_SOCKET=/dev/null lxd cluster recover-from-quorum-loss --quiet");
+        assert_eq!(all[1].restart(), [["systemctl", "reload", "snap.lxd.daemon"]]);
         for strange in ["", "/srv\n1\nsystemd\n", "/var/lib/incus\n1\nrunit\n"] {
             assert!(Daemon::of(strange).is_err(), "{strange}");
         }

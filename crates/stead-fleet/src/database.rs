@@ -5,6 +5,9 @@
 //! a `.meta` each, closed segments `FIRST-LAST`, and open ones `open-N`, whose last entries may be half written. All
 //! numbers are little endian. A function of files: does not know where they come from.
 
+pub mod replay;
+pub mod sqlite;
+
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt};
 

@@ -5,28 +5,25 @@
 //! halves of a cluster would both go on. The plan consists of commands on members, as they are typed. It is made anew
 //! from what is there, so a killed run is gone on with by the next.
 
+mod apply;
+pub mod inventory;
+mod plan;
+
+pub use apply::recover;
+pub use plan::{Plan, Step, Use};
+
 use crate::{
     backup::{self, BackupError, Manifest},
-    daemon::{Daemon, Daemons, daemons, rows},
-    database::Position,
+    daemon::{Daemons, daemons},
     health::{Api, Health},
-    shell::{Shell, typed},
+    shell::Shell,
     version::plan::list,
 };
-use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    path::Path,
-    time::{Duration, Instant},
-};
+use inventory::{Fate, Inventory, Item};
+use serde::Deserialize;
+use std::{collections::BTreeSet, path::Path};
 use stead_model::{Failure, FailureKind, text};
 use stead_placement::snapshot::MemberName;
-
-/// Pause before a command is repeated.
-const AGAIN: Duration = Duration::from_millis(500);
-/// How long one try of a command that is repeated may take: without a majority an engine may never answer.
-const TRY: Duration = Duration::from_secs(10);
 
 /// What is seen of a cluster from outside, by programs on its members.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,6 +81,27 @@ pub async fn observe(shell: &dyn Shell, health: &Health, here: &str) -> Observed
     Observed { daemons: found, answering, voters, holds: health.quorum.holds == Some(true) }
 }
 
+/// Reads the inventory from the running cluster, or without a quorum from the newest copy in the backup at `folder`.
+/// Returns `None` if that copy is not understood.
+///
+/// # Errors
+/// [`RecoveryError::NoDatabase`], [`RecoveryError::Query`].
+pub async fn read_inventory(
+    shell: &dyn Shell,
+    observed: &Observed,
+    copies: &Manifest,
+    folder: &Path,
+) -> Result<Option<Inventory>, RecoveryError> {
+    let (member, _) = plan::newest_copy(copies)?;
+    if let Some(Ok(daemon)) = observed.daemons.get(member).filter(|_| observed.holds) {
+        let inventory = Inventory::query(shell, member, daemon).await;
+        return inventory.map(Some).map_err(|why| RecoveryError::Query { member: member.clone(), why });
+    }
+    let copy = folder.join(&copies.members[member].file);
+    let read = tokio::task::spawn_blocking(move || Inventory::from_database(&backup::database_of(&copy)?));
+    Ok(read.await.ok().flatten())
+}
+
 /// Why a cluster is not recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
@@ -110,6 +128,25 @@ pub enum RecoveryError {
     /// There is no backup.
     #[error(transparent)]
     Backup(#[from] BackupError),
+    /// The running cluster's database cannot be queried.
+    #[error("cannot list the contents of the lost members through {member}: {why}")]
+    Query {
+        /// The member that was asked.
+        member: MemberName,
+        /// The client's message.
+        why: String,
+    },
+    /// The engine did not move an instance off a lost member.
+    #[error("no member was removed, because {} could not be moved: {why}", item.label())]
+    Move {
+        /// The instance.
+        item: Box<Item>,
+        /// The engine's message.
+        why: String,
+    },
+    /// The lost members have records that the plan does not list as deleted.
+    #[error("no member was removed, because that would delete {}", .0.iter().map(Item::label).collect::<Vec<_>>().join(", "))]
+    WouldDelete(Vec<Item>),
     /// A command failed.
     #[error("on {member}, {command} failed: {why}")]
     Command {
@@ -126,8 +163,10 @@ impl Failure for RecoveryError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::Backup(source) => source.failure_kind(),
-            Self::Command { .. } | Self::NoDatabase => FailureKind::Failed,
-            _ => FailureKind::BadInput,
+            Self::NoMember(_) | Self::Alive(_) | Self::Unknown { .. } | Self::Majority(_) => {
+                FailureKind::BadInput
+            }
+            _ => FailureKind::Failed,
         }
     }
     fn hint(&self) -> Option<String> {
@@ -135,14 +174,29 @@ impl Failure for RecoveryError {
             Self::Alive(_) => Some("start their daemons: with a majority nothing is lost".into()),
             Self::Unknown { why, .. } if why.contains("--shell") => None,
             Self::Unknown { member, .. } => {
-                Some(format!("start it; if it will never run again, add --lost {member}"))
+                Some(format!("start it; if it will never run again, add --lost {member}, which deletes the records of its local instances"))
             }
             Self::Majority(_) => {
                 Some("start their daemons; --lost is for members that will never run again".into())
             }
             Self::Backup(source) => source.hint(),
-            Self::Command { .. } => Some("the same command goes on with what is left to do".into()),
-            Self::NoMember(_) | Self::NoDatabase => None,
+            Self::Command { .. } | Self::Query { .. } => Some("rerun the command to continue".into()),
+            Self::Move { .. } => Some(
+                "the cluster has its quorum: move the instance to a surviving member with the engine's client, then rerun the command"
+                    .into(),
+            ),
+            Self::WouldDelete(items) if items.iter().any(|item| item.fate == Fate::Undecided) => Some(
+                "the cluster has its quorum and works with the lost members offline; only the engine's `cluster remove --force` \
+                 removes them now, and it deletes these records even if their data is intact"
+                    .into(),
+            ),
+            Self::WouldDelete(_) => {
+                Some("the cluster has its quorum: rerun without --yes to review the new plan".into())
+            }
+            Self::NoMember(member) => {
+                Some(format!("if an earlier run has removed {member}, rerun without --lost {member}"))
+            }
+            Self::NoDatabase => None,
         }
     }
 }
@@ -172,188 +226,18 @@ impl Observed {
     }
 }
 
-/// What is done with a command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Use {
-    /// It is run once.
-    Once,
-    /// It is repeated until it succeeds.
-    Until,
-    /// What it prints is kept beside the backup.
-    Keep,
-    /// The rows of its table are shown.
-    Show,
-}
-
-/// A command on a member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Step {
-    /// The member.
-    pub member: MemberName,
-    /// The command's words.
-    pub argv: Vec<String>,
-    /// What it is for.
-    pub why: String,
-    /// What is done with it.
-    pub way: Use,
-}
-
-/// `MEMBER: COMMAND`, and what it is for.
-impl fmt::Display for Step {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}\n   {}", self.member, typed(&self.argv), self.why)
-    }
-}
-
-/// The plan of a recovery.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Plan {
-    /// The member whose copy of the database is the cluster's from then on; none if the cluster works.
-    pub begins: Option<(MemberName, Position)>,
-    /// One after the other.
-    pub steps: Vec<Step>,
-}
-
-impl fmt::Display for Plan {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some((member, position)) = &self.begins {
-            writeln!(f, "the cluster begins anew with the database of {member}, which ends with {position}")?;
-        }
-        self.steps.iter().enumerate().try_for_each(|(n, step)| writeln!(f, "{}. {step}", n + 1))
-    }
-}
-
-impl Plan {
-    /// Plans a recovery. `copies`: a backup of all members that are left.
-    ///
-    /// # Errors
-    /// [`RecoveryError::NoDatabase`].
-    pub fn new(
-        observed: &Observed,
-        lost: &BTreeSet<MemberName>,
-        copies: &Manifest,
-    ) -> Result<Self, RecoveryError> {
-        let left: BTreeMap<&MemberName, &Daemon> = observed
-            .daemons
-            .iter()
-            .filter(|(member, _)| !lost.contains(member))
-            .filter_map(|(member, daemon)| Some((member, daemon.as_ref().ok()?)))
-            .collect();
-        let newest = copies
-            .members
-            .iter()
-            .filter_map(|(member, kept)| Some((kept.position?, member)))
-            .filter(|(_, member)| left.contains_key(member))
-            .max_by_key(|(position, _)| *position);
-        let (position, first) = newest.ok_or(RecoveryError::NoDatabase)?;
-        let mut steps = Vec::new();
-        let mut add = |member: &MemberName, argv, why: &str, way| {
-            steps.push(Step { member: member.clone(), argv, why: why.to_owned(), way });
-        };
-        let daemon = left[first];
-        if !observed.holds {
-            for (member, daemon) in &left {
-                add(member, daemon.stop(), "halts the daemon; its instances go on running", Use::Once);
-            }
-            add(first, daemon.take_database(), "makes it the only member that holds the database", Use::Once);
-            add(first, daemon.start(), "starts the daemon", Use::Once);
-            add(first, daemon.members(), "is repeated until the cluster answers", Use::Until);
-            for (member, daemon) in left.iter().filter(|(member, _)| **member != first) {
-                add(member, daemon.start(), "starts the daemon, which finds the others", Use::Once);
-                add(member, daemon.members(), "is repeated until the cluster answers there", Use::Until);
-            }
-        }
-        add(first, daemon.sql(".dump"), "keeps the whole database as text beside the backup", Use::Keep);
-        let names: Vec<String> = lost.iter().map(|m| format!("'{}'", m.0.replace('\'', "''"))).collect();
-        let instances = format!(
-            "SELECT nodes.name, instances.name FROM instances JOIN nodes ON nodes.id=instances.node_id WHERE nodes.name IN ({})",
-            names.join(", ")
-        );
-        add(first, daemon.sql(&instances), "lists the instances that are lost", Use::Show);
-        for member in lost {
-            let why = format!(
-                "removes {member} and what the cluster knows of it, so that a new member can take its name"
-            );
-            add(first, daemon.forget(member), &why, Use::Once);
-        }
-        Ok(Self { begins: (!observed.holds).then(|| (first.clone(), position)), steps })
-    }
-}
-
-/// What happens.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event<'a> {
-    /// A step begins.
-    Begins(&'a Step),
-    /// An instance is lost with its member.
-    Lost {
-        /// The member.
-        member: String,
-        /// The instance.
-        instance: String,
-    },
-}
-
-/// Carries a plan out. `folder`: that of the backup; `patience`: for a command that is repeated.
-///
-/// # Errors
-/// [`RecoveryError::Command`], [`RecoveryError::Backup`]. What was done stays.
-pub async fn recover(
-    shell: &dyn Shell,
-    plan: &Plan,
-    folder: &Path,
-    patience: Duration,
-    tell: &dyn Fn(Event<'_>),
-) -> Result<(), RecoveryError> {
-    for step in &plan.steps {
-        let Step { member, argv, way, .. } = step;
-        tell(Event::Begins(step));
-        if *way == Use::Keep {
-            backup::write_text(shell, member, argv, folder).await?;
-            continue;
-        }
-        let began = Instant::now();
-        let stdout = loop {
-            let tried = match way {
-                Use::Until => tokio::time::timeout(TRY, shell.run(&member.0, argv)).await,
-                _ => Ok(shell.run(&member.0, argv).await),
-            };
-            let why = match tried {
-                Ok(Ok(ran)) if ran.code == 0 => break ran.stdout,
-                Ok(Ok(ran)) => ran.stderr.trim().to_owned(),
-                Ok(Err(why)) => why,
-                Err(_) => "it does not end".to_owned(),
-            };
-            if *way != Use::Until || began.elapsed() > patience {
-                return Err(RecoveryError::Command { member: member.clone(), command: typed(argv), why });
-            }
-            tokio::time::sleep(AGAIN).await;
-        };
-        if *way == Use::Show {
-            for row in rows(&stdout) {
-                if let [member, instance] = row[..] {
-                    tell(Event::Lost { member: member.to_owned(), instance: instance.to_owned() });
-                }
-            }
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::Kept;
-    use jiff::Timestamp;
+    use crate::daemon::Daemon;
     use stead_incus::Dialect;
 
-    fn names(all: &[&str]) -> BTreeSet<MemberName> {
+    pub fn names(all: &[&str]) -> BTreeSet<MemberName> {
         all.iter().map(|m| MemberName((*m).to_owned())).collect()
     }
 
     /// Four members, of which all but these are gone.
-    fn observed(there: &[&str]) -> Observed {
+    pub fn observed(there: &[&str]) -> Observed {
         let daemon = |name: &MemberName| match there.contains(&name.0.as_str()) {
             true => Ok(Daemon::example(Dialect::Incus)),
             false => Err("its host does not answer".to_owned()),
@@ -364,30 +248,6 @@ mod tests {
             voters: names(&["a", "b", "c"]),
             holds: false,
         }
-    }
-
-    fn copies(of: &[(&str, u64, u64)]) -> Manifest {
-        let kept = |(name, term, entry): &(&str, u64, u64)| {
-            let position = Some(Position { term: *term, entry: *entry }).filter(|p| p.entry > 0);
-            (MemberName((*name).to_owned()), Kept { file: String::new(), bytes: 1, position })
-        };
-        Manifest { at: Timestamp::UNIX_EPOCH, engine: "Incus".into(), members: of.iter().map(kept).collect() }
-    }
-
-    #[test]
-    fn the_newest_copy_begins_and_every_command_is_shown() {
-        let (observed, lost) = (observed(&["a", "d"]), names(&["b", "c"]));
-        assert_eq!(observed.survivors(&lost).unwrap(), [MemberName("a".into()), MemberName("d".into())]);
-        // A higher term is newer, whatever the number of entries.
-        let plan = Plan::new(&observed, &lost, &copies(&[("a", 4, 900), ("d", 5, 870)])).unwrap();
-        let text = plan.to_string();
-        assert!(text.starts_with(
-            "the cluster begins anew with the database of d, which ends with entry 870 of term 5"
-        ));
-        assert!(text.contains("3. d: incus admin cluster recover-from-quorum-loss"), "{text}");
-        let works = Observed { holds: true, ..observed };
-        let plan = Plan::new(&works, &lost, &copies(&[("a", 4, 900), ("d", 0, 0)])).unwrap();
-        assert_eq!((plan.begins, plan.steps.len()), (None, 4), "the cluster works, and only forgets them");
     }
 
     #[test]
@@ -401,7 +261,5 @@ mod tests {
         assert_eq!(says(&["a"], &["b", "c"]), "nothing is known of d: its host does not answer");
         assert!(says(&["a", "b", "d"], &["c"]).starts_with("a, b are a majority"));
         assert_eq!(says(&["a"], &["b", "c", "d", "e"]), "the cluster has no member e");
-        let error = Plan::new(&observed(&["d"]), &names(&["a", "b", "c"]), &copies(&[("d", 0, 0)]));
-        assert!(matches!(error, Err(RecoveryError::NoDatabase)));
     }
 }

@@ -64,14 +64,36 @@ pub struct Commands {
 /// What stands for the member's name in a template.
 pub const MEMBER: &str = "{member}";
 
+/// Checks that a member's name can replace [`MEMBER`] in a template or a command line. The engines allow names that a shell
+/// would interpret, or ssh would take for an option. Quoting cannot help: the placeholder may be inside quotes already.
+///
+/// # Errors
+/// The template has the placeholder, and the name is not plain.
+pub fn check_substitution(template: &str, member: &str) -> Result<(), String> {
+    let is_plain = member.starts_with(char::is_alphanumeric)
+        && member.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
+    if is_plain || !template.contains(MEMBER) {
+        return Ok(());
+    }
+    Err(format!(
+        "the member name {member:?} cannot replace {MEMBER}: it must start with a letter or digit, and contain only these, \
+         '-', '_' and '.'"
+    ))
+}
+
 impl Commands {
     /// The argument vector of a program on a member. A remote shell joins its words, so each is quoted for it.
-    fn argv(&self, member: &str, argv: &[String]) -> Vec<String> {
+    fn argv(&self, member: &str, argv: &[String]) -> Result<Vec<String>, String> {
         if self.here.contains(member) {
-            return argv.to_vec();
+            return Ok(argv.to_vec());
         }
+        // Without a template, the command would run on this host.
+        if self.template.is_empty() {
+            return Err(format!("there is no way to run programs on {member}"));
+        }
+        self.template.iter().try_for_each(|word| check_substitution(word, member))?;
         let words = self.template.iter().map(|word| word.replace(MEMBER, member));
-        words.chain(argv.iter().map(|word| quoted(word))).collect()
+        Ok(words.chain(argv.iter().map(|word| quoted(word))).collect())
     }
 }
 
@@ -80,7 +102,7 @@ impl Shell for Commands {
         !self.template.is_empty() || self.here.contains(member)
     }
     fn run<'a>(&'a self, member: &'a str, argv: &'a [String]) -> BoxFuture<'a, Result<Ran, String>> {
-        Box::pin(ran(self.argv(member, argv), Stdio::piped()))
+        Box::pin(async move { ran(self.argv(member, argv)?, Stdio::piped()).await })
     }
     fn save<'a>(
         &'a self,
@@ -88,7 +110,7 @@ impl Shell for Commands {
         argv: &'a [String],
         to: File,
     ) -> BoxFuture<'a, Result<Ran, String>> {
-        Box::pin(ran(self.argv(member, argv), to.into()))
+        Box::pin(async move { ran(self.argv(member, argv)?, to.into()).await })
     }
 }
 
@@ -137,7 +159,7 @@ mod tests {
         };
         let argv = words(&["incus", "admin", "sql", "global", "SELECT 'x'", ""]);
         assert_eq!(
-            commands.argv("node2", &argv),
+            commands.argv("node2", &argv).unwrap(),
             words(&[
                 "ssh",
                 "-o",
@@ -151,7 +173,11 @@ mod tests {
                 "''",
             ])
         );
-        assert_eq!(commands.argv("node1", &argv), argv);
+        assert_eq!(commands.argv("node1", &argv).unwrap(), argv);
+        for member in ["-oProxyCommand=x", "a;b", "$(x)", "a\nb", "user@elsewhere", ""] {
+            assert!(commands.argv(member, &argv).is_err(), "{member}");
+        }
+        assert!(Commands { template: Vec::new(), ..commands.clone() }.argv("node2", &argv).is_err());
         assert!(commands.reaches("node3") && !NoShell.reaches("node3"));
     }
 

@@ -13,12 +13,31 @@ use stead_fleet::{
     upgrade::{Answer, World},
 };
 use stead_incus::Client;
-use stead_model::agent::{DiskOutcome, StopRequest};
+use stead_model::{
+    ImageName,
+    agent::{DiskOutcome, StopRequest},
+};
 use stead_os::chain;
 use stead_placement::snapshot::MemberName;
 
 /// How long the services of a node get to stop, in seconds.
 const STOP_S: u32 = 60;
+
+/// Checks that an image exists and has the cluster's engine. Returns the engine's version in it, if that is known.
+pub fn check_image(app: &App, target: &Target, image: &ImageName) -> Result<Option<String>> {
+    let (_, manifest) = app.host.store()?.manifest(image)?;
+    let has = match &target.cluster {
+        Some(cluster) => Record::require(&app.host.layout(cluster))?.engine,
+        None => manifest.engine,
+    };
+    if manifest.engine != has {
+        return Err(Error::bad_input(format!(
+            "image {image} has {}, and the cluster runs {has}",
+            manifest.engine
+        )));
+    }
+    Ok(manifest.engine_version().map(str::to_owned))
+}
 
 /// A cluster, as it was named.
 pub struct Hosts<'a> {

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     evacuation::{self, EvacuationError},
     rebalance::{self, Clock, Opening, Request},
-    shell::Shell,
+    shell::{Shell, check_substitution},
 };
 use std::{
     collections::BTreeMap,
@@ -163,6 +163,16 @@ pub async fn plan(way: Way<'_>, wanted: &Wanted) -> Result<Plan, UpgradeError> {
     let health = way.world.health().await.map_err(UpgradeError::Ask)?;
     if let Some(unknown) = wanted.members.iter().find(|m| health.member(&m.0).is_none()) {
         return Err(EvacuationError::NoMember(unknown.clone()).into());
+    }
+    for m in health
+        .members
+        .iter()
+        .filter(|m| wanted.members.is_empty() || wanted.members.iter().any(|w| w.0 == m.name))
+    {
+        let mut lines = [&wanted.before, &wanted.run, &wanted.after].into_iter().flatten();
+        let checked = lines.try_for_each(|line| check_substitution(line, &m.name));
+        checked
+            .map_err(|why| UpgradeError::Gate { member: MemberName(m.name.clone()), obstacles: vec![why] })?;
     }
     let (mut kernels, mut evacuations) = (BTreeMap::new(), BTreeMap::new());
     for m in &health.members {

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     backup::{self, BackupError, Manifest},
-    daemon::{daemons, rows},
+    daemon::{daemons, rows, sql_list},
     shell::{MEMBER, Ran, Shell},
     upgrade::apply::there,
 };
@@ -524,13 +524,12 @@ async fn let_go(way: Way<'_>, members: &[MemberName]) -> Result<Vec<MemberName>,
     let there = found.iter().find_map(|(member, daemon)| Some((member, daemon.as_ref().ok()?)));
     let Some((through, daemon)) = there.filter(|_| !lost.is_empty()) else { return Ok(Vec::new()) };
     (way.tell)(Event::Leaves(lost.clone()));
-    let names: Vec<String> = lost.iter().map(|m| format!("'{}'", m.0.replace('\'', "''"))).collect();
     let query = format!(
         "UPDATE nodes SET schema=(SELECT MAX(schema) FROM nodes), api_extensions=(SELECT MAX(api_extensions) FROM nodes) \
          WHERE name IN ({});",
-        names.join(", ")
+        sql_list(lost.iter().map(|member| member.0.as_str()))
     );
-    for argv in [daemon.patch(&query), daemon.stop(), daemon.start()] {
+    for argv in [daemon.patch(&query)].into_iter().chain(daemon.restart()) {
         let ran = way.shell.run(&through.0, &argv).await.map_err(VersionError::Ask)?;
         if ran.code != 0 {
             return Err(VersionError::Ask(format!("{through}: {}", ran.stderr.trim())));

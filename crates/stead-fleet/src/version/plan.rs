@@ -2,6 +2,7 @@
 
 use crate::{
     health::{Api, Health, Level, MemberHealth, Problem, Role},
+    shell::check_substitution,
     upgrade::kernel::order,
 };
 use serde::{Deserialize, Serialize};
@@ -225,6 +226,11 @@ fn obstacles(observed: &Observed, plan: &Plan, ahead: &[MemberName]) -> Vec<Stri
     }
     if let Some(to) = plan.to.as_ref().filter(|to| order(to, &plan.from) != Ordering::Greater) {
         found.push(format!("the image has {to}, which is not newer than {}", plan.from));
+    }
+    for step in &plan.steps {
+        if let Step::Stage { members, line } | Step::Switch { members, how: How::Command { line } } = step {
+            found.extend(members.iter().filter_map(|member| check_substitution(line, &member.0).err()));
+        }
     }
     if plan.boots() {
         let deleted = observed.instances.iter().filter(|i| i.ephemeral && i.status == "Running");

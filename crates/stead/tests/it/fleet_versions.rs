@@ -168,6 +168,7 @@ pub fn recovered(f: &Fleet, client: &str, left: &str, file: &str) {
     let lost: Vec<&str> = NODES.into_iter().filter(|node| *node != left).collect();
     f.create("web", left, &[]);
     f.create("gone", lost[0], &[]);
+    f.w.exec(f.name, left, &[client, "storage", "volume", "create", "default", "data", "--target", lost[1]]);
     let process = process_of(f, client, left, "web");
     lose(f, &lost);
     let recover = |args: &[&str]| -> Said { f.ours(&[&["recover"], args].concat()) };
@@ -188,6 +189,10 @@ pub fn recovered(f: &Fleet, client: &str, left: &str, file: &str) {
     let named = ["--lost", lost[0], "--lost", lost[1]];
     let said = recover(&named);
     assert!(said.code == 0 && said.stdout.contains("recover-from-quorum-loss"), "{}", said.stdout);
+    // Read from the survivor's log, since the database does not answer.
+    for item in [format!("instance gone on {}", lost[0]), format!("custom volume data on {}", lost[1])] {
+        assert!(said.stdout.contains(&format!("{item} (project default): deleted")), "{}", said.stdout);
+    }
     let said = recover(&[&named[..], &["--yes"]].concat());
     assert_eq!(said.code, 0);
     assert!(said.stderr.contains(&format!("gone on {}", lost[0])), "{}", said.stderr);
@@ -201,6 +206,41 @@ pub fn recovered(f: &Fleet, client: &str, left: &str, file: &str) {
     assert_eq!(process_of(f, client, left, "web"), process);
     assert_eq!(f.instances().len(), 1);
     f.delete("web");
+}
+
+/// An instance in a pool whose driver Stead does not know is never deleted: the engine is asked to move it, and no member
+/// is removed when it refuses. The database has enough entries for a snapshot. In `make faults`.
+#[test]
+fn recovery_keeps_an_instance_that_may_be_on_shared_storage() {
+    let test = "recovery_keeps_an_instance_that_may_be_on_shared_storage";
+    if lacks_time(test) {
+        return;
+    }
+    let Some(f) = Fleet::with_disks(test, "fl-shared", "incus-node", 83, DISKS) else { return };
+    f.create("kept", "node2", &[]);
+    let sql = |query: &str| {
+        let command = ["exec", f.name, "node1", "--", "incus", "admin", "sql", "global", query];
+        eventually("the database is not locked", || f.w.stead(&command).code == 0);
+    };
+    // Each statement is a transaction, and the engine takes a snapshot after 1024.
+    let updates: String = (0..50).map(|n| format!("UPDATE nodes SET description='{n}';")).collect();
+    (0..24).for_each(|_| sql(&updates));
+    assert!(f.w.exec(f.name, "node1", &["ls", "/var/lib/incus/database/global"]).contains("snapshot-"));
+    sql("INSERT INTO storage_pools (name, driver, description) VALUES ('san', 'future', '')");
+    sql(
+        "UPDATE storage_volumes SET node_id=NULL, storage_pool_id=(SELECT MAX(id) FROM storage_pools) WHERE name='kept'",
+    );
+    lose(&f, &["node2", "node3"]);
+    let command = ["recover", "--lost", "node2", "--lost", "node3", "--patience", "60"];
+    let fate = "instance kept on node2 (project default): moved to node1";
+    let said = f.ours(&command);
+    assert!(said.code == 0 && said.stdout.contains(fate), "{said:?}");
+    let said = f.ours(&[&command[..], &["--yes"]].concat());
+    assert!(said.code == 1 && said.stderr.contains("no member was removed"), "{said:?}");
+    // The cluster has its quorum now, and gives the same answer.
+    let said = f.ours(&command);
+    assert!(said.stdout.contains(fate) && !said.stdout.contains("recover-from-quorum-loss"), "{said:?}");
+    f.w.down(f.name);
 }
 
 /// Killed at any moment, an upgrade of the engine is gone on with. In `make faults`.

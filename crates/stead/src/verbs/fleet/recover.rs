@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, fs, time::Duration};
 use stead_cluster::lost;
 use stead_fleet::{
     backup::back_up,
-    recovery::{Event, Observed, Plan, observe, recover},
+    recovery::{Observed, Plan, inventory::Fate, observe, read_inventory, recover},
     shell::Shell,
 };
 use stead_incus::types::Instance;
@@ -22,8 +22,9 @@ use stead_placement::snapshot::MemberName;
 ///
 /// Without --lost, it says who is there. With it, it prints every command and what it does, and with --yes runs them:
 /// the member with the newest copy of the database begins anew, the others that are left join it, and the lost ones
-/// are removed. Instances on the members that are left go on running. A lost member must never start again: with
-/// another lost one it would be a majority of the old cluster.
+/// are removed. Instances on surviving members keep running, except with the LXD snap, which shuts them down. Instances
+/// of lost members are moved if their disks are on shared storage; otherwise their records are deleted. The plan names
+/// each of them. A lost member must never start again: with another lost one it would be a majority of the old cluster.
 ///
 /// Example: stead fleet recover --remote lab --shell 'ssh root@{member}' --lost node2 --lost node3
 #[derive(Debug, Args)]
@@ -62,30 +63,36 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
     let left = observed.survivors(&lost)?;
     let folder = new_backup(app, &args.target);
     let copies = back_up(shell.as_ref(), &left, &folder, false).await?;
-    let plan = Plan::new(&observed, &lost, &copies)?;
+    let inventory = read_inventory(shell.as_ref(), &observed, &copies, &folder).await;
     if !args.yes {
-        // It was made to compare the databases.
+        // The dry run needed the backup only to read the databases.
         let _ = fs::remove_dir_all(&folder);
+    }
+    let plan = Plan::new(&observed, &lost, &copies, inventory?.as_ref())?;
+    if !args.yes {
         app.output
             .print(format!("{plan}nothing was changed; with --yes the commands are run, after a backup\n"))?;
         return Ok(Exit::SUCCESS);
     }
     app.output.note(format_args!("backed up in {}", folder.display()));
-    let tell = |event: Event<'_>| match event {
-        Event::Begins(step) => app.output.note(step),
-        Event::Lost { member, instance } => app.output.note(format_args!("   {instance} on {member}")),
-    };
+    plan.consequences().iter().for_each(|line| app.output.note(line));
     if let Some(cluster) = &args.target.cluster {
         let nodes: Vec<NodeName> = lost.iter().filter_map(|m| NodeName::new(&m.0).ok()).collect();
         for disks in lost::put_aside(&app.host.layout(cluster), &nodes).await? {
             app.output.note(format_args!("kept until the cluster is taken down: {}", disks.display()));
         }
     }
-    recover(shell.as_ref(), &plan, &folder, Duration::from_secs(args.patience), &tell).await?;
-    let stopped = stopped(app, &args.target, &left).await;
-    let stopped: String = stopped.iter().map(|name| format!("{name} ran and is stopped\n")).collect();
+    recover(shell.as_ref(), &plan, &folder, Duration::from_secs(args.patience), &|step| {
+        app.output.note(step)
+    })
+    .await?;
+    let moved = || plan.items.iter().flatten().filter(|item| matches!(item.fate, Fate::Moved(_)));
+    let mut stopped = stopped(app, &args.target, &left).await;
+    stopped.retain(|i| !moved().any(|item| item.project == i.project && item.name == i.name));
+    let stopped: String = stopped.iter().map(|i| format!("{} ran and is stopped\n", i.name)).collect();
+    let moved: String = moved().map(|item| format!("{item}\n")).collect();
     app.output.print(format!(
-        "{stopped}the cluster works again with {}; new members can join\n",
+        "{moved}{stopped}the cluster works again with {}; new members can join\n",
         left.iter().map(|m| m.0.as_str()).collect::<Vec<_>>().join(", ")
     ))?;
     Ok(Exit::success_if(stopped.is_empty()))
@@ -123,10 +130,10 @@ fn situation(observed: &Observed) -> String {
 }
 
 /// Instances on these members that ran and do not run now, as far as the cluster can be asked from here.
-async fn stopped(app: &App, target: &Target, members: &[MemberName]) -> Vec<String> {
+async fn stopped(app: &App, target: &Target, members: &[MemberName]) -> Vec<Instance> {
     let Ok(client) = target.client(app).await else { return Vec::new() };
     let instances = client.instances().await.unwrap_or_default();
     let ran = |i: &Instance| i.config.get(Instance::LAST_POWER).is_some_and(|power| power == "RUNNING");
     let here = |i: &Instance| members.iter().any(|m| m.0 == i.location);
-    instances.into_iter().filter(|i| here(i) && ran(i) && i.status != "Running").map(|i| i.name).collect()
+    instances.into_iter().filter(|i| here(i) && ran(i) && i.status != "Running").collect()
 }

@@ -5,7 +5,7 @@ use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
     fleet_work::{Moving, Work, clock},
-    fleet_world::Hosts,
+    fleet_world::{Hosts, check_image},
 };
 use clap::{ArgGroup, Args};
 use std::{
@@ -92,6 +92,10 @@ impl Run for Upgrade {
 }
 
 async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
+    // The image is booted after the evacuation and after --run, which cannot be undone.
+    if let Some(image) = &args.image {
+        check_image(app, &args.moving.target, image)?;
+    }
     let wanted = Wanted {
         members: args.member.iter().cloned().map(MemberName).collect(),
         before: args.before.clone(),

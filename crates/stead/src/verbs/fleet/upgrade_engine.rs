@@ -5,12 +5,11 @@ use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
     fleet_work::alone,
-    fleet_world::Hosts,
+    fleet_world::{Hosts, check_image},
     member_shell::ShellArgument,
 };
 use clap::{ArgGroup, Args};
 use std::{cell::Cell, time::Duration};
-use stead_cluster::Record;
 use stead_fleet::{
     lock::LockError,
     version::{self, Event, Report, Wanted, Way, plan::How, plan::list, progress},
@@ -152,20 +151,7 @@ async fn answers(client: &Client) -> bool {
 /// What was asked for; an image must have the cluster's engine.
 fn wanted(app: &App, args: &UpgradeEngine) -> Result<Wanted> {
     let (way, version) = match (&args.run, &args.image) {
-        (_, Some(image)) => {
-            let (_, manifest) = app.host.store()?.manifest(image)?;
-            let has = match &args.target.cluster {
-                Some(cluster) => Record::require(&app.host.layout(cluster))?.engine,
-                None => manifest.engine,
-            };
-            if manifest.engine != has {
-                return Err(Error::bad_input(format!(
-                    "image {image} has {}, and the cluster runs {has}",
-                    manifest.engine
-                )));
-            }
-            (How::Image { name: image.to_string() }, manifest.engine_version().map(str::to_owned))
-        }
+        (_, Some(image)) => (How::Image { name: image.to_string() }, check_image(app, &args.target, image)?),
         (line, None) => (How::Command { line: line.clone().unwrap_or_default() }, None),
     };
     Ok(Wanted { stage: args.stage.clone(), way, version })

@@ -1,0 +1,214 @@
+//! Reconstructs the cluster's database from one member's raft snapshot and log, for use while the cluster has no quorum.
+//!
+//! The result includes entries that were never committed, like the database of a member that is recovered from the loss
+//! of its quorum. The formats are those of `src/fsm.c` and `src/command.h` in cowsql and dqlite.
+
+use super::{
+    FORMAT, Position, batch, number, segment, short, snapshot,
+    sqlite::{Database, big_endian},
+};
+use std::collections::BTreeMap;
+
+/// The name of the engines' global database.
+const DATABASE: &[u8] = b"db.bin";
+/// The type of raft entries that hold a command for the database.
+const RAFT_COMMAND: u8 = 1;
+const COMMAND_FORMAT: u8 = 1;
+const COMMAND_FRAMES: u8 = 2;
+const SNAPSHOT_FORMAT: u64 = 1;
+const LZ4_MAGIC: u32 = 0x184d_2204;
+/// Limit on the size of the log's files, and of a decompressed snapshot. A large cluster's have tens of MiB.
+pub const MAX_BYTES: usize = 2 << 30;
+
+/// Applies the log to the newest snapshot. `files`: the contents of `database/global` by file name. Returns `None` if
+/// anything is missing or has an unknown format.
+pub fn replay(files: &BTreeMap<String, Vec<u8>>) -> Option<Database> {
+    let mut database = Database::default();
+    let complete = files.iter().filter(|(name, _)| files.contains_key(&format!("{name}.meta")));
+    let newest = complete.filter_map(|(name, content)| Some((snapshot(name)?, content))).max_by_key(|s| s.0);
+    let mut applied = 0;
+    if let Some((Position { entry, .. }, content)) = newest {
+        match short(content, 0)? {
+            LZ4_MAGIC => restore(&mut database, &decompress(content)?)?,
+            _ => restore(&mut database, content)?,
+        }
+        applied = entry;
+    }
+    let closed: BTreeMap<_, _> =
+        files.iter().filter_map(|(name, file)| Some((segment(name)?, file))).collect();
+    let open: BTreeMap<u64, _> = files
+        .iter()
+        .filter_map(|(name, file)| Some((name.strip_prefix("open-")?.parse().ok()?, file)))
+        .collect();
+    for ((first, last), content) in closed {
+        for (index, (kind, data)) in (first..=last).zip(entries(content)?) {
+            if index == applied + 1 {
+                apply(&mut database, kind, data)?;
+                applied = index;
+            }
+        }
+        if applied < last {
+            return None;
+        }
+    }
+    for content in open.into_values() {
+        entries(content)?.into_iter().try_for_each(|(kind, data)| apply(&mut database, kind, data))?;
+    }
+    Some(database)
+}
+
+/// The type and data of each complete entry in a segment.
+fn entries(segment: &[u8]) -> Option<Vec<(u8, &[u8])>> {
+    let mut entries = Vec::new();
+    let mut rest = match number(segment, 0) {
+        // An open segment that was allocated and never written.
+        None | Some(0) => return Some(entries),
+        Some(FORMAT) => &segment[8..],
+        Some(_) => return None,
+    };
+    while let Some((terms, after)) = batch(rest) {
+        let (headers, mut data) = rest[16..].split_at(16 * terms.len());
+        for header in headers.chunks_exact(16) {
+            let (entry, more) = data.split_at_checked(short(header, 12)? as usize)?;
+            entries.push((header[8], entry));
+            data = more;
+        }
+        rest = after;
+    }
+    Some(entries)
+}
+
+/// Writes the pages of a log entry. Other entries, such as membership changes, leave the database as it is.
+fn apply(database: &mut Database, kind: u8, entry: &[u8]) -> Option<()> {
+    if kind != RAFT_COMMAND {
+        return Some(());
+    }
+    let (header, command) = entry.split_at_checked(8).filter(|(header, _)| header[0] == COMMAND_FORMAT)?;
+    if header[1] != COMMAND_FRAMES {
+        return Some(());
+    }
+    let (name, frames) = text(command)?;
+    // Only dqlite before 1.6 wrote transactions in several entries.
+    let is_commit = *frames.get(12)? != 0;
+    let (count, page_size) = (short(frames, 16)? as usize, (short(frames, 20)? & 0xffff) as usize);
+    let (numbers, pages) = frames.get(24..)?.split_at_checked(8 * count).filter(|_| is_commit)?;
+    for index in (0..count).filter(|_| name == DATABASE) {
+        let page = pages.get(index * page_size..(index + 1) * page_size)?;
+        database.write_page(number(numbers, 8 * index)?, page);
+    }
+    Some(())
+}
+
+/// Writes the pages of a snapshot: those of the main file, then those of its write-ahead log.
+fn restore(database: &mut Database, snapshot: &[u8]) -> Option<()> {
+    let mut rest = snapshot.get(16..).filter(|_| number(snapshot, 0) == Some(SNAPSHOT_FORMAT))?;
+    loop {
+        let (name, sizes) = text(rest)?;
+        let (main, after) = sizes.get(16..)?.split_at_checked(number(sizes, 0)?.try_into().ok()?)?;
+        let (wal, after) = after.split_at_checked(number(sizes, 8)?.try_into().ok()?)?;
+        if name != DATABASE {
+            rest = after;
+            continue;
+        }
+        let page_size = big_endian(main, 16, 2).filter(|size| *size >= 512)? as usize;
+        (1..).zip(main.chunks_exact(page_size)).for_each(|(number, page)| database.write_page(number, page));
+        // The log has a header of 32 bytes, and each frame one of 24 that starts with the page number.
+        for frame in wal.get(32..).unwrap_or_default().chunks_exact(24 + page_size) {
+            database.write_page(big_endian(frame, 0, 4)?, &frame[24..]);
+        }
+        return Some(());
+    }
+}
+
+/// Splits off a NUL-terminated string that is padded to a multiple of 8 bytes.
+fn text(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let length = bytes.iter().position(|byte| *byte == 0)?;
+    Some((&bytes[..length], bytes.get((length + 1).next_multiple_of(8)..)?))
+}
+
+/// Decompresses an LZ4 frame (`doc/lz4_Frame_format.md` in lz4). Its checksums are not verified.
+fn decompress(frame: &[u8]) -> Option<Vec<u8>> {
+    let flags = *frame.get(4)?;
+    let optional = |flag: u8, size: usize| if flags & flag == 0 { 0 } else { size };
+    let (content_size, dictionary_id, block_checksum) = (optional(8, 8), optional(1, 4), optional(16, 4));
+    let mut rest = frame.get(7 + content_size + dictionary_id..)?;
+    let mut content = Vec::new();
+    while content.len() <= MAX_BYTES {
+        let header = short(rest, 0)?;
+        if header == 0 {
+            return Some(content);
+        }
+        let (block, after) = rest[4..].split_at_checked((header & 0x7fff_ffff) as usize)?;
+        if header >> 31 == 1 {
+            content.extend_from_slice(block);
+        } else {
+            decompress_block(block, &mut content)?;
+        }
+        rest = after.get(block_checksum..)?;
+    }
+    None
+}
+
+/// Appends an LZ4 block (`doc/lz4_Block_format.md`) to `content`, whose earlier blocks it may refer to.
+fn decompress_block(mut block: &[u8], content: &mut Vec<u8>) -> Option<()> {
+    let length = |nibble: u8, block: &mut &[u8]| {
+        let (mut length, mut more) = (usize::from(nibble), nibble == 15);
+        while more {
+            let byte = *block.split_off_first()?;
+            (length, more) = (length + usize::from(byte), byte == 255);
+        }
+        Some(length)
+    };
+    loop {
+        let token = *block.split_off_first()?;
+        let literals = length(token >> 4, &mut block)?;
+        content.extend_from_slice(block.split_off(..literals)?);
+        if block.is_empty() {
+            return Some(());
+        }
+        let offset = usize::from(u16::from_le_bytes(block.split_off(..2)?.try_into().ok()?));
+        let size = 4 + length(token & 15, &mut block)?;
+        let start =
+            content.len().checked_sub(offset).filter(|_| offset > 0 && content.len() + size <= MAX_BYTES)?;
+        // A match may overlap the bytes that it produces.
+        (start..start + size).for_each(|at| content.push(content[at]));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn a_log_with_missing_entries_or_an_unknown_format_is_not_replayed() {
+        let files =
+            |name: &str, format: u64| BTreeMap::from([(name.to_owned(), format.to_le_bytes().to_vec())]);
+        assert!(replay(&files("open-1", FORMAT)).is_some());
+        assert!(replay(&files("open-1", 2)).is_none());
+        assert!(replay(&files("5-9", FORMAT)).is_none());
+    }
+
+    #[test]
+    fn lz4_matches_overlap_and_cross_blocks() {
+        let header = [0x04, 0x22, 0x4d, 0x18, 0x40, 0x40, 0];
+        let stored = [2, 0, 0, 0x80, b'a', b'b'];
+        let compressed = [7, 0, 0, 0, 0x1f, b'c', 3, 0, 2, 0x10, b'!'];
+        let frame = [&header[..], &stored, &compressed, &[0; 4]].concat();
+        assert_eq!(decompress(&frame).unwrap(), format!("{}!", "abc".repeat(8)).as_bytes());
+        assert_eq!(decompress(&frame[..frame.len() - 5]), None);
+    }
+
+    proptest! {
+        #[test]
+        fn malformed_input_is_rejected_without_a_panic(
+            bytes in prop::collection::vec(prop_oneof![0..3_u8, any::<u8>()], 0..200),
+        ) {
+            let mut database = Database::default();
+            let _ = decompress(&bytes);
+            let _ = decompress_block(&bytes, &mut Vec::new());
+            let _ = apply(&mut database, RAFT_COMMAND, &[&[1, 2][..], &bytes].concat());
+            prop_assert!(restore(&mut database, &[&SNAPSHOT_FORMAT.to_le_bytes()[..], &bytes].concat()).is_none());
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Runs the commands of a recovery plan.
+
+use super::{
+    RecoveryError,
+    inventory::{Inventory, Item},
+    plan::{Plan, Step, Use},
+};
+use crate::{
+    backup,
+    shell::{Shell, typed},
+};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
+
+/// Pause before a command is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout of one attempt of a repeated command: without a quorum an engine may never answer.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Carries out a plan. `folder`: that of the backup. `timeout` applies to each repeated command.
+///
+/// # Errors
+/// [`RecoveryError`]. Completed steps are not undone; a new plan continues from there.
+pub async fn recover(
+    shell: &dyn Shell,
+    plan: &Plan,
+    folder: &Path,
+    timeout: Duration,
+    on_step: &dyn Fn(&Step),
+) -> Result<(), RecoveryError> {
+    let mut is_checked = false;
+    for step in &plan.steps {
+        if step.way == Use::Remove && !is_checked {
+            let unexpected = plan.unexpected(on_lost_members(shell, plan).await?);
+            if !unexpected.is_empty() {
+                return Err(RecoveryError::WouldDelete(unexpected));
+            }
+            is_checked = true;
+        }
+        on_step(step);
+        match step.way {
+            Use::Keep => backup::write_text(shell, &step.member, &step.argv, folder).await?,
+            Use::Once | Use::Remove => run(shell, step).await.map_err(|why| failed(step, why))?,
+            Use::Until | Use::Move(_) => repeat(shell, plan, step, timeout).await?,
+        }
+    }
+    Ok(())
+}
+
+async fn repeat(shell: &dyn Shell, plan: &Plan, step: &Step, timeout: Duration) -> Result<(), RecoveryError> {
+    let began = Instant::now();
+    // A move continues on the server when its client ends, so it is not begun again while it may still run.
+    let attempt_timeout = if step.way == Use::Until { ATTEMPT_TIMEOUT } else { timeout.max(ATTEMPT_TIMEOUT) };
+    loop {
+        let why = match tokio::time::timeout(attempt_timeout, run(shell, step)).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(why)) => why,
+            Err(_) => "it timed out".to_owned(),
+        };
+        // An attempt that timed out, or the engine's own healing, may have moved the instance.
+        if let Use::Move(item) = &step.way
+            && let Ok(now) = on_lost_members(shell, plan).await
+            && !now.iter().any(|other| other.label() == item.label())
+        {
+            return Ok(());
+        }
+        if began.elapsed() > timeout {
+            return Err(match &step.way {
+                Use::Move(item) => RecoveryError::Move { item: Box::new(item.clone()), why },
+                _ => failed(step, why),
+            });
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn run(shell: &dyn Shell, step: &Step) -> Result<(), String> {
+    let ran = shell.run(&step.member.0, &step.argv).await?;
+    if ran.code == 0 { Ok(()) } else { Err(ran.stderr.trim().to_owned()) }
+}
+
+fn failed(step: &Step, why: String) -> RecoveryError {
+    RecoveryError::Command { member: step.member.clone(), command: typed(&step.argv), why }
+}
+
+/// What the running cluster records on the lost members now.
+async fn on_lost_members(shell: &dyn Shell, plan: &Plan) -> Result<Vec<Item>, RecoveryError> {
+    let (member, daemon) = &plan.through;
+    let inventory = Inventory::query(shell, member, daemon).await;
+    Ok(inventory.map_err(|why| RecoveryError::Query { member: member.clone(), why })?.fates(&plan.lost))
+}

@@ -1,0 +1,374 @@
+//! What the cluster's database records on lost members, and what a recovery does with each record.
+//!
+//! `cluster remove --force` deletes the records of a member's instances, local custom volumes and buckets, and of images
+//! that no other member has (`ClearNode` in the engines' `db/node.go`, and the schema's cascades). It touches no disk.
+//! An instance on remote storage can be moved off an offline member, which only updates its record.
+//!
+//! The tables come from a running cluster or from a backup. Does not own the commands.
+
+use crate::{
+    daemon::{Daemon, rows, sql_list},
+    database::sqlite::Database,
+    shell::Shell,
+};
+use serde::Serialize;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+use stead_placement::snapshot::MemberName;
+
+/// Drivers that keep their data on one member. Any other driver may be shared, so its records are never deleted.
+const LOCAL_DRIVERS: [&str; 4] = ["btrfs", "dir", "lvm", "zfs"];
+/// Values of `storage_volumes.type`.
+const ROOT_VOLUMES: [&str; 2] = ["0", "3"];
+const CUSTOM_VOLUME: &str = "2";
+/// `nodes.state` of a member that is neither pending nor evacuated.
+const MEMBER_CREATED: &str = "0";
+/// Settings that restrict an instance, or the instances of a project, to cluster groups.
+const GROUP_KEYS: [&str; 2] = ["volatile.cluster.group", "restricted.cluster.groups"];
+
+/// The columns that are read. Tables with a `key` are filtered by [`GROUP_KEYS`].
+const TABLES: [(&str, &[&str]); 12] = [
+    ("nodes", &["id", "name", "arch", "state"]),
+    ("projects", &["id", "name"]),
+    ("instances", &["id", "name", "node_id", "project_id", "architecture", "ephemeral"]),
+    ("storage_pools", &["id", "name", "driver"]),
+    ("storage_volumes", &["name", "node_id", "project_id", "storage_pool_id", "type"]),
+    ("storage_buckets", &["name", "node_id", "project_id", "storage_pool_id"]),
+    ("images", &["id", "fingerprint", "project_id"]),
+    ("images_nodes", &["image_id", "node_id"]),
+    ("cluster_groups", &["id", "name"]),
+    ("nodes_cluster_groups", &["node_id", "group_id"]),
+    ("instances_config", &["instance_id", "key", "value"]),
+    ("projects_config", &["project_id", "key", "value"]),
+];
+/// LXD 5.0 does not have this table.
+const OPTIONAL_TABLE: &str = "storage_buckets";
+
+/// Values by column name. NULL is the empty string.
+type Row = BTreeMap<&'static str, String>;
+
+/// The part of the cluster's database that a recovery needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Inventory(BTreeMap<&'static str, Vec<Row>>);
+
+/// The kind of an [`Item`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    /// A container or virtual machine, with its snapshots.
+    Instance,
+    /// A custom storage volume, with its snapshots.
+    Volume,
+    /// A storage bucket.
+    Bucket,
+    /// An image that no surviving member has.
+    Image,
+}
+
+/// What a recovery does with an [`Item`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Fate {
+    /// Its record is moved to this member.
+    Moved(MemberName),
+    /// Its record is deleted: its data was only on the lost member.
+    Deleted,
+    /// Its data may be intact, and it cannot be moved. No member is removed while it exists.
+    Undecided,
+}
+
+/// A record that belongs to a lost member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Item {
+    /// The lost member.
+    pub member: MemberName,
+    /// What it is.
+    pub kind: Kind,
+    /// Its project.
+    pub project: String,
+    /// Its name, or the fingerprint of an image.
+    pub name: String,
+    /// Name and driver of its storage pool; `None` for an image, and for an instance without a root volume.
+    pub pool: Option<(String, String)>,
+    /// What the recovery does with it.
+    pub fate: Fate,
+}
+
+impl Item {
+    /// Identifies the item, as in `instance web on node2 (project shop)`. Control characters are escaped.
+    pub fn label(&self) -> String {
+        let kind = match self.kind {
+            Kind::Instance => "instance",
+            Kind::Volume => "custom volume",
+            Kind::Bucket => "bucket",
+            Kind::Image => "image",
+        };
+        let [name, member, project] =
+            [&self.name, &self.member.0, &self.project].map(|text| text.escape_debug());
+        format!("{kind} {name} on {member} (project {project})")
+    }
+}
+
+impl fmt::Display for Item {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: ", self.label())?;
+        let pool =
+            self.pool.as_ref().map(|(name, driver)| format!("pool {} ({driver})", name.escape_debug()));
+        match (&self.fate, pool) {
+            (Fate::Moved(to), pool) => {
+                write!(f, "moved to {to} and left stopped; its disk is in {}", pool.unwrap_or_default())
+            }
+            (Fate::Deleted, Some(pool)) => write!(f, "deleted; its data is in the lost member's {pool}"),
+            (Fate::Deleted, None) => write!(f, "deleted; no surviving member has a copy"),
+            (Fate::Undecided, Some(pool)) => write!(f, "blocks the removal; {pool} may still hold its data"),
+            (Fate::Undecided, None) => write!(f, "blocks the removal; its storage pool is unknown"),
+        }
+    }
+}
+
+impl Inventory {
+    /// Reads a database that was reconstructed from a backup. Returns `None` if its schema is not understood.
+    pub fn from_database(database: &Database) -> Option<Self> {
+        let mut inventory = Self::default();
+        for (table, columns) in TABLES {
+            let rows = database.select(table, columns).or((table == OPTIONAL_TABLE).then(Vec::new))?;
+            inventory.add(table, columns, rows);
+        }
+        Some(inventory)
+    }
+
+    /// Queries a cluster that has its quorum.
+    ///
+    /// # Errors
+    /// A query failed, or its output is not understood.
+    pub async fn query(shell: &dyn Shell, member: &MemberName, daemon: &Daemon) -> Result<Self, String> {
+        let mut inventory = Self::default();
+        for (table, columns) in TABLES {
+            // Hexadecimal values cannot be confused with the borders of the table that the client prints. The last
+            // row proves that the output was understood, and is complete.
+            let values: Vec<String> = columns.iter().map(|column| format!("hex({column})")).collect();
+            let filter = match columns.contains(&"key") {
+                true => format!(" WHERE key IN ({})", sql_list(GROUP_KEYS)),
+                false => String::new(),
+            };
+            let values = values.join(" || '.' || ");
+            let query = format!("SELECT 'x' || {values} AS v FROM {table}{filter} UNION ALL SELECT 'end'");
+            let ran = shell.run(&member.0, &daemon.sql(&query)).await?;
+            if table == OPTIONAL_TABLE && ran.stderr.contains("no such table") {
+                continue;
+            }
+            let rows = decode(&ran.stdout, columns.len()).filter(|_| ran.code == 0);
+            let rows = rows.ok_or_else(|| format!("cannot read table {table}: {}", ran.stderr.trim()))?;
+            inventory.add(table, columns, rows);
+        }
+        Ok(inventory)
+    }
+
+    fn add(&mut self, table: &'static str, columns: &[&'static str], rows: Vec<Vec<String>>) {
+        let rows = rows.into_iter().map(|row| columns.iter().copied().zip(row).collect::<Row>());
+        let wanted = rows.filter(|row| row.get("key").is_none_or(|key| GROUP_KEYS.contains(&key.as_str())));
+        self.0.insert(table, wanted.collect());
+    }
+
+    fn rows(&self, table: &str) -> impl Iterator<Item = &Row> {
+        self.0.get(table).into_iter().flatten()
+    }
+
+    fn find(&self, table: &str, column: &str, value: &str) -> Option<&Row> {
+        self.rows(table).find(|row| row[column] == value)
+    }
+
+    fn name(&self, table: &str, id: &str) -> String {
+        self.find(table, "id", id).map(|row| row["name"].clone()).unwrap_or_default()
+    }
+
+    /// Name and driver of the pool of a volume or bucket.
+    fn pool(&self, volume: &Row) -> Option<(String, String)> {
+        let pool = self.find("storage_pools", "id", &volume["storage_pool_id"])?;
+        Some((pool["name"].clone(), pool["driver"].clone()))
+    }
+
+    /// Lists everything on the lost members, with its fate.
+    pub fn fates(&self, lost: &BTreeSet<MemberName>) -> Vec<Item> {
+        let member = |row: &Row| MemberName(self.name("nodes", &row["node_id"]));
+        let is_lost = |row: &&Row| lost.contains(&member(row));
+        let item = |kind, row: &Row, pool: Option<(String, String)>| {
+            let is_local = pool.as_ref().is_some_and(|(_, driver)| LOCAL_DRIVERS.contains(&driver.as_str()));
+            let fate = if is_local { Fate::Deleted } else { Fate::Undecided };
+            let project = self.name("projects", &row["project_id"]);
+            Item { member: member(row), kind, project, name: row["name"].clone(), pool, fate }
+        };
+        let mut load: BTreeMap<&str, usize> = BTreeMap::new();
+        self.rows("instances").for_each(|instance| *load.entry(&instance["node_id"]).or_default() += 1);
+        let mut items = Vec::new();
+        for instance in self.rows("instances").filter(is_lost) {
+            // Volumes in remote pools belong to no member.
+            let root = self.rows("storage_volumes").find(|volume| {
+                ROOT_VOLUMES.contains(&volume["type"].as_str())
+                    && ["name", "project_id"].iter().all(|column| volume[column] == instance[column])
+                    && ["", instance["node_id"].as_str()].contains(&volume["node_id"].as_str())
+            });
+            let mut item = item(Kind::Instance, instance, root.and_then(|volume| self.pool(volume)));
+            let survivors = self.rows("nodes").filter(|node| !lost.iter().any(|m| m.0 == node["name"]));
+            let rank =
+                |node: &&Row| (self.mismatches(instance, node), load.get(node["id"].as_str()).copied());
+            if item.fate == Fate::Undecided
+                && item.pool.is_some()
+                && let Some(target) = survivors.min_by_key(rank)
+            {
+                *load.entry(&target["id"]).or_default() += 1;
+                item.fate = Fate::Moved(MemberName(target["name"].clone()));
+            }
+            items.push(item);
+        }
+        let volumes = self.rows("storage_volumes").filter(|volume| volume["type"] == CUSTOM_VOLUME);
+        items.extend(volumes.filter(is_lost).map(|volume| item(Kind::Volume, volume, self.pool(volume))));
+        let buckets = self.rows("storage_buckets").filter(is_lost);
+        items.extend(buckets.map(|bucket| item(Kind::Bucket, bucket, self.pool(bucket))));
+        for image in self.rows("images") {
+            let copies = || self.rows("images_nodes").filter(|copy| copy["image_id"] == image["id"]);
+            if let Some(member) = copies().map(member).max().filter(|_| copies().all(|copy| is_lost(&copy))) {
+                let (project, name) =
+                    (self.name("projects", &image["project_id"]), image["fingerprint"].clone());
+                items.push(Item {
+                    member,
+                    kind: Kind::Image,
+                    project,
+                    name,
+                    pool: None,
+                    fate: Fate::Deleted,
+                });
+            }
+        }
+        items.sort_by_key(|item| (item.kind, item.project.clone(), item.name.clone()));
+        items
+    }
+
+    /// Reasons against moving an instance to a member, the most important first. The engine has the last word.
+    fn mismatches(&self, instance: &Row, node: &Row) -> [bool; 4] {
+        let memberships = self.rows("nodes_cluster_groups").filter(|row| row["node_id"] == node["id"]);
+        let groups: Vec<String> =
+            memberships.map(|row| self.name("cluster_groups", &row["group_id"])).collect();
+        let is_outside = |setting: Option<&Row>| {
+            setting.is_some_and(|row| {
+                !row["value"].split(',').any(|name| groups.iter().any(|g| g == name.trim()))
+            })
+        };
+        [
+            is_outside(self.find("projects_config", "project_id", &instance["project_id"])),
+            node["arch"] != instance["architecture"],
+            node["state"] != MEMBER_CREATED,
+            is_outside(self.find("instances_config", "instance_id", &instance["id"])),
+        ]
+    }
+
+    /// The ephemeral instances on a member, as `PROJECT/NAME`. Stopping such an instance deletes it.
+    pub fn ephemeral_on(&self, member: &MemberName) -> Vec<String> {
+        self.rows("instances")
+            .filter(|row| row["ephemeral"] != "0" && self.name("nodes", &row["node_id"]) == member.0)
+            .map(|row| {
+                format!("{}/{}", self.name("projects", &row["project_id"]).escape_debug(), row["name"])
+            })
+            .collect()
+    }
+
+    /// Builds an inventory from lines of the form `TABLE VALUE...`, with `-` for NULL.
+    #[cfg(test)]
+    pub(super) fn parse(text: &str) -> Self {
+        let mut inventory = Self::default();
+        for (table, columns) in TABLES {
+            let lines = text.lines().filter_map(|line| line.trim().strip_prefix(table)?.strip_prefix(' '));
+            let rows =
+                lines.map(|line| line.split(' ').map(|value| value.trim_matches('-').to_owned()).collect());
+            inventory.add(table, columns, rows.collect());
+        }
+        inventory
+    }
+}
+
+/// Decodes the output of a query of [`Inventory::query`].
+fn decode(output: &str, columns: usize) -> Option<Vec<Vec<String>>> {
+    let mut cells: Vec<&str> = rows(output).filter_map(|row| row.first().copied()).collect();
+    cells.pop().filter(|last| *last == "end")?;
+    let value = |hex: &str| {
+        let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
+        Some(String::from_utf8_lossy(&bytes.collect::<Option<Vec<u8>>>()?).into_owned())
+    };
+    let row = |cell: &str| cell.strip_prefix('x')?.split('.').map(value).collect::<Option<Vec<_>>>();
+    cells.into_iter().map(|cell| row(cell).filter(|row| row.len() == columns)).collect()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// Members a to d; b and c are the ones that get lost.
+    pub const CLUSTER: &str = "
+        nodes 1 a 2 0
+        nodes 2 b 2 0
+        nodes 3 c 2 0
+        nodes 4 d 2 0
+        projects 1 default
+        projects 2 shop
+        storage_pools 1 local zfs
+        storage_pools 2 remote ceph
+        storage_pools 3 novel future
+        instances 1 scratch 1 1 2 1
+        instances 2 db 2 2 2 0
+        storage_volumes db - 2 2 3
+        instances 3 db 2 1 2 0
+        storage_volumes db 2 1 1 0
+        instances 4 web 3 1 2 0
+        storage_volumes web 3 1 3 0
+        storage_volumes data 2 1 1 2
+        storage_volumes data 1 1 1 2
+        storage_volumes shared - 1 2 2
+        storage_buckets logs 3 1 1
+        images 1 aaaa 1
+        images_nodes 1 2
+        images_nodes 1 3
+        images 2 bbbb 1
+        images_nodes 2 1
+        images_nodes 2 2";
+
+    fn fates(more: &str) -> Vec<String> {
+        let items = Inventory::parse(&format!("{CLUSTER}\n{more}")).fates(&["b".into(), "c".into()].into());
+        items.iter().map(Item::to_string).collect()
+    }
+
+    #[test]
+    fn only_records_of_local_data_are_deleted() {
+        assert_eq!(
+            fates("instances 5 broken 2 1 2 0\nstorage_volumes odd 2 1 3 2"),
+            [
+                "instance broken on b (project default): blocks the removal; its storage pool is unknown",
+                "instance db on b (project default): deleted; its data is in the lost member's pool local (zfs)",
+                "instance web on c (project default): moved to a and left stopped; its disk is in pool novel (future)",
+                "instance db on b (project shop): moved to d and left stopped; its disk is in pool remote (ceph)",
+                "custom volume data on b (project default): deleted; its data is in the lost member's pool local (zfs)",
+                "custom volume odd on b (project default): blocks the removal; pool novel (future) may still hold its data",
+                "bucket logs on c (project default): deleted; its data is in the lost member's pool local (zfs)",
+                "image aaaa on c (project default): deleted; no surviving member has a copy",
+            ]
+        );
+    }
+
+    #[test]
+    fn a_restricted_project_stays_in_its_cluster_groups() {
+        let groups =
+            "cluster_groups 1 g\nnodes_cluster_groups 1 1\nprojects_config 2 restricted.cluster.groups f,g";
+        assert!(fates(groups)[2].starts_with("instance db on b (project shop): moved to a "));
+    }
+
+    #[test]
+    fn incomplete_query_output_is_not_an_empty_table() {
+        let output = "| v |\n| x31.617C0A62. |\n| end |\n";
+        assert_eq!(decode(output, 3).unwrap(), [["1", "a|\nb", ""]]);
+        assert_eq!(decode("| v |\n| end |\n", 3), Some(Vec::new()));
+        for bad in ["", "| v |\n| x31.32.33 |\n", "| v |\n| x31.32 |\n| end |\n"] {
+            assert_eq!(decode(bad, 3), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! The plan of a recovery: commands on the surviving members, and the fate of everything on the lost ones.
+//!
+//! Removing a member cannot be undone, so it comes after every step that can fail. Pure: reads and runs nothing.
+
+use super::{
+    Observed, RecoveryError,
+    inventory::{Fate, Inventory, Item},
+};
+use crate::{backup::Manifest, daemon::Daemon, database::Position, shell::typed};
+use serde::Serialize;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
+use stead_placement::snapshot::MemberName;
+
+/// How the command of a [`Step`] is run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Use {
+    /// It is run once.
+    Once,
+    /// It is repeated until it succeeds.
+    Until,
+    /// What it prints is kept beside the backup.
+    Keep,
+    /// It is repeated until this instance has left its lost member. The engine refuses the move until that member has
+    /// missed enough heartbeats to count as offline.
+    Move(Item),
+    /// It is run once, after checking that it deletes nothing but what the plan lists.
+    Remove,
+}
+
+/// A command on a member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Step {
+    /// The member.
+    pub member: MemberName,
+    /// The command's words.
+    pub argv: Vec<String>,
+    /// What it is for.
+    pub why: String,
+    /// What is done with it.
+    pub way: Use,
+}
+
+/// `MEMBER: COMMAND`, and what it is for.
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}\n   {}", self.member, typed(&self.argv), self.why)
+    }
+}
+
+/// The plan of a recovery.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plan {
+    /// The member whose copy of the database is the cluster's from then on; none if the cluster works.
+    pub begins: Option<(MemberName, Position)>,
+    /// One after the other.
+    pub steps: Vec<Step>,
+    /// The members to remove.
+    pub lost: BTreeSet<MemberName>,
+    /// Everything on those members; `None` if the database could not be read.
+    pub items: Option<Vec<Item>>,
+    /// Effects on the instances of surviving members.
+    pub warnings: Vec<String>,
+    /// The member that is asked for the contents of the database.
+    pub(super) through: (MemberName, Daemon),
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some((member, position)) = &self.begins {
+            writeln!(f, "the cluster begins anew with the database of {member}, which ends with {position}")?;
+        }
+        self.steps.iter().enumerate().try_for_each(|(n, step)| writeln!(f, "{}. {step}", n + 1))?;
+        self.consequences().iter().try_for_each(|line| writeln!(f, "{line}"))
+    }
+}
+
+/// The surviving member with the newest copy of the database.
+///
+/// # Errors
+/// [`RecoveryError::NoDatabase`].
+pub fn newest_copy(copies: &Manifest) -> Result<(&MemberName, Position), RecoveryError> {
+    let positions = copies.members.iter().filter_map(|(member, kept)| Some((member, kept.position?)));
+    positions.max_by_key(|(_, position)| *position).ok_or(RecoveryError::NoDatabase)
+}
+
+impl Plan {
+    /// Plans a recovery. `copies`: a backup of all surviving members. `inventory`: `None` if the database cannot be read.
+    ///
+    /// # Errors
+    /// [`RecoveryError::NoDatabase`].
+    pub fn new(
+        observed: &Observed,
+        lost: &BTreeSet<MemberName>,
+        copies: &Manifest,
+        inventory: Option<&Inventory>,
+    ) -> Result<Self, RecoveryError> {
+        let left: BTreeMap<&MemberName, &Daemon> = observed
+            .daemons
+            .iter()
+            .filter(|(member, _)| !lost.contains(member))
+            .filter_map(|(member, daemon)| Some((member, daemon.as_ref().ok()?)))
+            .collect();
+        let (first, position) = newest_copy(copies)?;
+        let daemon = *left.get(first).ok_or(RecoveryError::NoDatabase)?;
+        let (mut steps, mut warnings) = (Vec::new(), Vec::new());
+        let mut add = |member: &MemberName, argv, why: &str, way| {
+            steps.push(Step { member: member.clone(), argv, why: why.to_owned(), way });
+        };
+        if !observed.holds {
+            for (member, daemon) in &left {
+                let why = if daemon.stop_shuts_down_instances() {
+                    warnings.push(shutdown_warning(member, inventory));
+                    "stops the daemon and shuts down all instances on this member"
+                } else {
+                    "stops the daemon; its instances keep running"
+                };
+                add(member, daemon.stop(), why, Use::Once);
+            }
+            add(first, daemon.take_database(), "makes it the only member that holds the database", Use::Once);
+            add(first, daemon.start(), "starts the daemon", Use::Once);
+            add(first, daemon.members(), "is repeated until the cluster answers", Use::Until);
+            for (member, daemon) in left.iter().filter(|(member, _)| **member != first) {
+                add(member, daemon.start(), "starts the daemon, which finds the others", Use::Once);
+                add(member, daemon.members(), "is repeated until the cluster answers there", Use::Until);
+            }
+        }
+        add(first, daemon.sql(".dump"), "keeps the whole database as text beside the backup", Use::Keep);
+        let items = inventory.map(|inventory| inventory.fates(lost));
+        for item in items.iter().flatten() {
+            if let Fate::Moved(target) = &item.fate {
+                let why = format!("moves {}; no data is copied", item.label());
+                add(
+                    first,
+                    daemon.move_instance(&item.project, &item.name, target),
+                    &why,
+                    Use::Move(item.clone()),
+                );
+            }
+        }
+        for member in lost {
+            let why =
+                format!("removes {member} and deletes its records, so that a new member can take its name");
+            add(first, daemon.forget(member), &why, Use::Remove);
+        }
+        Ok(Self {
+            begins: (!observed.holds).then(|| (first.clone(), position)),
+            steps,
+            lost: lost.clone(),
+            items,
+            warnings,
+            through: (first.clone(), daemon.clone()),
+        })
+    }
+
+    /// Lines that name everything the plan stops, moves or deletes.
+    pub fn consequences(&self) -> Vec<String> {
+        let items = match self.items.as_deref() {
+            None => vec![
+                "the database cannot be read without a quorum: if the lost members have any instance, volume or \
+                 image, the run stops before removing them, and the next dry run lists these"
+                    .to_owned(),
+            ],
+            Some([]) => vec!["the lost members have no instances or custom volumes".to_owned()],
+            Some(items) => items.iter().map(Item::to_string).collect(),
+        };
+        items.into_iter().chain(self.warnings.iter().map(|warning| format!("warning: {warning}"))).collect()
+    }
+
+    /// Of the items that are on the lost members now, those that the plan does not list as deleted.
+    pub(super) fn unexpected(&self, now: Vec<Item>) -> Vec<Item> {
+        let planned = self.items.as_deref().unwrap_or_default();
+        now.into_iter().filter(|item| item.fate != Fate::Deleted || !planned.contains(item)).collect()
+    }
+}
+
+fn shutdown_warning(member: &MemberName, inventory: Option<&Inventory>) -> String {
+    let ephemeral = match inventory.map(|inventory| inventory.ephemeral_on(member)) {
+        None => "; that deletes ephemeral instances".to_owned(),
+        Some(names) if names.is_empty() => String::new(),
+        Some(names) => format!("; that deletes the ephemeral instances {}", names.join(", ")),
+    };
+    format!("{member} runs the LXD snap, which shuts down all its instances when it is stopped{ephemeral}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        backup::Kept,
+        recovery::{
+            inventory::tests::CLUSTER,
+            tests::{names, observed},
+        },
+    };
+    use jiff::Timestamp;
+
+    fn copies(of: &[(&str, u64, u64)]) -> Manifest {
+        let kept = |(name, term, entry): &(&str, u64, u64)| {
+            let position = Some(Position { term: *term, entry: *entry }).filter(|p| p.entry > 0);
+            (MemberName((*name).to_owned()), Kept { file: String::new(), bytes: 1, position })
+        };
+        Manifest { at: Timestamp::UNIX_EPOCH, engine: "Incus".into(), members: of.iter().map(kept).collect() }
+    }
+
+    fn plan(observed: &Observed, inventory: Option<&Inventory>) -> Plan {
+        // A higher term is newer, whatever the number of entries.
+        Plan::new(observed, &names(&["b", "c"]), &copies(&[("a", 4, 900), ("d", 5, 870)]), inventory).unwrap()
+    }
+
+    #[test]
+    fn the_newest_copy_is_recovered_and_members_are_removed_last() {
+        let (observed, inventory) = (observed(&["a", "d"]), Inventory::parse(CLUSTER));
+        let text = plan(&observed, Some(&inventory)).to_string();
+        assert!(text.starts_with(
+            "the cluster begins anew with the database of d, which ends with entry 870 of term 5"
+        ));
+        assert!(text.contains("3. d: incus admin cluster recover-from-quorum-loss"), "{text}");
+        assert!(text.contains("\ncustom volume data on b (project default): deleted"), "{text}");
+        let with_quorum = plan(&Observed { holds: true, ..observed.clone() }, Some(&inventory));
+        assert_eq!(
+            with_quorum.steps.iter().map(|step| typed(&step.argv)).collect::<Vec<_>>(),
+            [
+                "incus admin sql global .dump",
+                "incus move local:web --project=default --target=a",
+                "incus move local:db --project=shop --target=d",
+                "incus cluster remove --force --yes local:b",
+                "incus cluster remove --force --yes local:c",
+            ]
+        );
+        let error = Plan::new(&observed, &names(&["b", "c"]), &copies(&[("d", 0, 0)]), None);
+        assert!(matches!(error, Err(RecoveryError::NoDatabase)));
+    }
+
+    #[test]
+    fn the_plan_warns_that_the_snap_shuts_instances_down() {
+        let mut observed = observed(&["a", "d"]);
+        observed.daemons.insert("a".into(), Daemon::of("/var/snap/lxd/common/lxd\n1\nsystemd\n"));
+        let plan = plan(&observed, Some(&Inventory::parse(CLUSTER)));
+        assert!(plan.steps[0].why.contains("shuts down all instances"));
+        assert!(plan.steps[1].why.contains("keep running"));
+        assert!(
+            plan.to_string().ends_with("that deletes the ephemeral instances default/scratch\n"),
+            "{plan}"
+        );
+    }
+
+    #[test]
+    fn only_listed_deletions_are_expected() {
+        let (observed, inventory) = (observed(&["a", "d"]), Inventory::parse(CLUSTER));
+        let now = inventory.fates(&names(&["b", "c"]));
+        let not_moved = plan(&observed, Some(&inventory)).unexpected(now.clone());
+        assert_eq!(not_moved.iter().map(|item| &item.name).collect::<Vec<_>>(), ["web", "db"]);
+        assert_eq!(plan(&observed, None).unexpected(now.clone()), now);
+    }
+}
