@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use stead_model::agent::{
     AccessRequest, FIRST_PROTOCOL, JoinRequest, JoinTokenRequest, NodeStatus, PROTOCOL, PROTOCOL_HEADER,
-    RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest,
+    RemoveMemberRequest, ResetRequest, RestoreMemberRequest, StopRequest, TrustTokenRequest,
 };
 use tokio::{sync::Semaphore, time::timeout};
 
@@ -103,6 +103,11 @@ impl Api {
                 let message: AccessRequest = json(request).await?;
                 let engine = self.engine()?;
                 answer::json(&whole(async move { engine.access(&message).await }).await?)
+            }
+            Route::TrustToken => {
+                let message: TrustTokenRequest = json(request).await?;
+                let engine = self.engine()?;
+                answer::json(&whole(async move { engine.trust_token(&message.client).await }).await?)
             }
             Route::RemoveMember => {
                 let message: RemoveMemberRequest = json(request).await?;

@@ -39,6 +39,8 @@ pub enum Route {
     Join,
     /// `POST /v1/engine/access`
     Access,
+    /// `POST /v1/engine/trust-token`
+    TrustToken,
     /// `POST /v1/engine/remove`
     RemoveMember,
     /// `POST /v1/engine/restore`
@@ -92,6 +94,7 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
         | "/v1/engine/join-token"
         | "/v1/engine/join"
         | "/v1/engine/access"
+        | "/v1/engine/trust-token"
         | "/v1/engine/remove"
         | "/v1/engine/restore"
         | "/v1/engine/backup"
@@ -140,6 +143,7 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
                 "/v1/engine/join-token" => Route::JoinToken,
                 "/v1/engine/join" => Route::Join,
                 "/v1/engine/access" => Route::Access,
+                "/v1/engine/trust-token" => Route::TrustToken,
                 "/v1/engine/remove" => Route::RemoveMember,
                 "/v1/engine/restore" => Route::RestoreMember,
                 "/v1/engine/backup" => Route::Backup,
@@ -199,6 +203,7 @@ mod tests {
             ("POST", "/v1/engine/join-token", Route::JoinToken),
             ("POST", "/v1/engine/join", Route::Join),
             ("POST", "/v1/engine/access", Route::Access),
+            ("POST", "/v1/engine/trust-token", Route::TrustToken),
             ("POST", "/v1/engine/remove", Route::RemoveMember),
             ("POST", "/v1/engine/restore", Route::RestoreMember),
             ("POST", "/v1/engine/backup", Route::Backup),

@@ -108,6 +108,11 @@ pub trait Engine: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// A one-time token with which a client named `client` can add its own certificate to the engine's trust store.
+    fn trust_token<'a>(&'a self, _client: &'a str) -> Work<'a, Result<Token, EngineError>> {
+        Box::pin(std::future::ready(Err(EngineError::unsupported("issue trust tokens"))))
+    }
+
     /// The instances of the whole cluster.
     fn workloads(&self) -> Work<'_, Result<Vec<InstanceStatus>, EngineError>>;
 

@@ -481,6 +481,12 @@ impl Engine for Incus {
     fn workloads(&self) -> Work<'_, Result<Vec<InstanceStatus>, EngineError>> {
         Box::pin(async { self.instances().await.map_err(EngineError::new) })
     }
+    fn trust_token<'a>(&'a self, client: &'a str) -> Work<'a, Result<Token, EngineError>> {
+        Box::pin(async {
+            let token = self.client.trust_token(client).await.map_err(engine("ask for a trust token"));
+            Ok(Token { token: token.map_err(EngineError::new)?.encode() })
+        })
+    }
     fn access<'a>(&'a self, request: &'a AccessRequest) -> Work<'a, Result<Access, EngineError>> {
         Box::pin(async { access::give(&self.client, request).await.map_err(EngineError::new) })
     }
