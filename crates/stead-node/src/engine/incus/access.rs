@@ -1,13 +1,8 @@
 //! Access for the stock client (`incus`, `lxc`): trust in its certificate, and a configuration with one remote.
 
 use super::{IncusError, engine};
-use serde_json::json;
-use std::collections::BTreeMap;
 use stead_incus::{Client, tls};
-use stead_model::agent::{Access, AccessFile, AccessRequest};
-
-/// Mode of files that only the client's owner may read.
-const PRIVATE: u32 = 0o600;
+use stead_model::agent::{Access, AccessRequest};
 
 /// Makes the engine trust the client's certificate, if it does not yet, and returns how the client finds the engine.
 ///
@@ -18,36 +13,7 @@ pub async fn give(client: &Client, request: &AccessRequest) -> Result<Access, In
         .map_err(engine("read the client's certificate"))?;
     client.trust_certificate(&request.client, &der).await.map_err(engine("trust the client"))?;
     let server = client.server().await.map_err(engine("read the engine's certificate"))?.value;
-    Ok(configuration(client.dialect(), request, &server.environment.certificate))
-}
-
-/// The client has its certificate and key in the same directory, under the names that the stock client expects.
-fn configuration(dialect: stead_incus::Dialect, request: &AccessRequest, certificate: &str) -> Access {
-    let facts = dialect.facts();
-    let name = request.cluster.as_str();
-    let config = json!({
-        "default-remote": name,
-        "remotes": { name: {
-            "addr": format!("https://{}", request.address),
-            "auth_type": "tls",
-            "project": "default",
-            "protocol": facts.kind,
-            "public": false,
-        } },
-        "aliases": {},
-    });
-    let file = |name: String, bytes: Vec<u8>| AccessFile { name, mode: PRIVATE, bytes };
-    Access {
-        environment: BTreeMap::from([(
-            facts.client_variable.to_owned(),
-            request.directory.to_string_lossy().into_owned(),
-        )]),
-        files: vec![
-            file(format!("servercerts/{name}.crt"), certificate.as_bytes().to_vec()),
-            // JSON is YAML; the clients rewrite the file in their own style when they change it.
-            file("config.yml".to_owned(), format!("{config:#}\n").into_bytes()),
-        ],
-    }
+    Ok(Access::with_remote(client.dialect().facts(), request, &server.environment.certificate))
 }
 
 #[cfg(test)]
@@ -64,7 +30,7 @@ mod tests {
             client: "stead-operator-demo".into(),
             certificate_pem: "c".into(),
         };
-        let access = configuration(Dialect::Lxd, &request, "server's");
+        let access = Access::with_remote(Dialect::Lxd.facts(), &request, "server's");
         assert_eq!(access.environment["LXD_CONF"], "/s/clusters/demo/client");
         let [certificate, config] = access.files.as_slice() else { panic!("{access:?}") };
         assert_eq!((certificate.name.as_str(), certificate.mode), ("servercerts/demo.crt", 0o600));
@@ -74,7 +40,7 @@ mod tests {
         assert_eq!(config["remotes"]["demo"]["addr"], "https://127.0.0.1:4711");
         assert_eq!(config["remotes"]["demo"]["protocol"], "lxd");
         assert_eq!(
-            configuration(Dialect::Incus, &request, "").environment["INCUS_CONF"],
+            Access::with_remote(Dialect::Incus.facts(), &request, "").environment["INCUS_CONF"],
             "/s/clusters/demo/client"
         );
     }
