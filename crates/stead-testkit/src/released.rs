@@ -23,6 +23,13 @@ fn releases() -> Vec<(String, PathBuf)> {
     directories.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path())).collect()
 }
 
+/// The released commits, in alphabetical order.
+pub fn commits() -> Vec<String> {
+    let mut commits: Vec<String> = releases().into_iter().map(|(commit, _)| commit).collect();
+    commits.sort();
+    commits
+}
+
 /// A release that the tests record instead of checking this checkout.
 #[derive(Debug)]
 pub struct Recording {

@@ -13,10 +13,8 @@ use std::{
 use stead_testkit::{
     host::{lacks_programs, lacks_time},
     parts::Parts,
+    released,
 };
-
-/// The released commits, oldest first.
-const RELEASES: [&str; 2] = ["0b7e180", "074dd69"];
 
 const CONTENT: &str = "written before the upgrade\n";
 
@@ -43,8 +41,6 @@ fn a_stopped_cluster_starts_with_its_old_image() {
         parts.run(&cluster.part("up after down --keep-disks"), || {
             cluster.old(&["down", &cluster.name, "--keep-disks"]);
             cluster.world.ok(&["up", &cluster.file]);
-            // The first release does not always start its instances again.
-            cluster.world.client(&cluster.name, &["start", "c1"]);
             cluster.assert_healthy();
         });
     });
@@ -66,9 +62,9 @@ fn for_each_release(test: &str, shape: &str, yaml: &str, check: impl Fn(&OldClus
         return;
     }
     let mut parts = Parts::new();
-    for commit in RELEASES {
+    for commit in released::commits() {
         let Some(world) = World::new(test, &["incus-node", "debian-12"]) else { return };
-        let Some(release) = Release::get(test, commit) else { continue };
+        let Some(release) = Release::get(test, &commit) else { continue };
         let cluster = OldCluster::start(world, release, format!("rel-{shape}-{commit}"), yaml);
         check(&cluster, &mut parts);
         if parts.any_failed() {
@@ -157,7 +153,10 @@ impl OldCluster {
             status["nodes"].as_array().unwrap().iter().all(|node| node["engine"]["state"] == "online")
                 && status["instances"][0]["state"] == "Running"
         });
-        let read = self.world.client(&self.name, &["exec", "c1", "--", "cat", "/root/file"]).unwrap();
+        // An engine refuses commands until it has started all its instances.
+        let client = |args: &[&str]| self.world.client(&self.name, args).unwrap();
+        eventually("the engine runs commands", || client(&["exec", "c1", "--", "true"]).code == 0);
+        let read = client(&["exec", "c1", "--", "cat", "/root/file"]);
         assert_eq!(read.stdout, CONTENT, "{}", read.stderr);
     }
 

@@ -4,12 +4,10 @@ use crate::common::said;
 use std::{
     env,
     fs::{self, File},
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, Stdio},
 };
-use stead_testkit::host::skipped;
-
-const CHECKOUT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+use stead_testkit::{host::skipped, released::checkout};
 
 /// A built release: a directory with `stead`, `stead-node` and the image store `state/images`.
 pub struct Release(PathBuf);
@@ -68,7 +66,7 @@ impl Release {
 
 fn git() -> Command {
     let mut git = Command::new("git");
-    git.current_dir(Path::new(CHECKOUT));
+    git.current_dir(checkout());
     git
 }
 
