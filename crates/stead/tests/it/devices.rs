@@ -251,3 +251,14 @@ fn a_killed_fork_leaves_no_machine_and_none_that_stands_still() {
     let left = fs::read_dir(w.state.join("machines")).unwrap().flatten().map(|entry| entry.file_name());
     assert_eq!(left.collect::<Vec<_>>(), [".lock"]);
 }
+
+#[test]
+fn an_image_gets_kernel_arguments() {
+    let Some((w, _)) = prepared("an_image_gets_kernel_arguments") else { return };
+    let shown = said(
+        command(&w, &["machine", "run", "base", "--cmdline", "from=test", "--dry-run"]).output().unwrap(),
+    );
+    let shown: Value = serde_json::from_str(&shown.stdout).unwrap();
+    let qemu = shown["commands"].as_array().unwrap().last().unwrap().as_array().unwrap();
+    assert!(qemu.iter().any(|word| word.as_str().unwrap().ends_with("quiet from=test")), "{qemu:?}");
+}
