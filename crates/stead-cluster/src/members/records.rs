@@ -45,11 +45,11 @@ impl Records {
         Ok(Self(rows.unwrap_or_default()))
     }
 
-    /// What is recorded for a node. Its address identifies it, because members can be renamed.
+    /// What is recorded for a node. Its address identifies it, because members can be renamed. Parked records count.
     pub(crate) fn of(&self, node: &NodeName, address: Option<SocketAddr>) -> Vec<Deletion> {
         let is_node = |[name, at, ..]: &&[String; 5]| match (address, at.parse::<SocketAddr>()) {
             (Some(address), Ok(at)) => address == at,
-            _ => name == node.as_str(),
+            _ => name.strip_suffix(PARKED_SUFFIX).unwrap_or(name) == node.as_str(),
         };
         let item = |[_, _, project, pool, name]: &[String; 5]| {
             let project = if project == "default" { String::new() } else { format!("{project}/") };
@@ -139,10 +139,12 @@ mod tests {
             ["renamed", "10.0.0.2:8443", "shop", "fast", "db"],
             ["renamed", "10.0.0.2:8443", "default", "", "c1"],
             ["node1", "10.0.0.3:8443", "default", "", "c2"],
+            ["node3.recovering", "node3.recovering.invalid:8443", "default", "", "c3"],
         ];
         let records = Records(rows.map(|row| row.map(str::to_owned)).into());
         let found = records.of(&name("node1"), "10.0.0.2:8443".parse().ok());
         assert_eq!(Deletion::list(&found), "instance c1, volume shop/fast/db");
         assert_eq!(Deletion::list(&records.of(&name("node1"), None)), "instance c2");
+        assert_eq!(Deletion::list(&records.of(&name("node3"), "10.0.0.4:8443".parse().ok())), "instance c3");
     }
 }

@@ -61,12 +61,12 @@ impl Plan {
     /// The members whose instances and volumes this plan gives up: they get a new membership or are deleted without an
     /// evacuation, and have no pool that is recovered.
     pub(crate) fn abandoned<'a>(&'a self, observed: &'a Observed) -> impl Iterator<Item = &'a NodeName> {
-        let anew = self.initialises().is_some();
+        let new_cluster = self.initialises().is_some();
         let steps = self.steps.iter().filter(|_| state_disk::has_pools(self.engine));
         let nodes = steps.filter_map(move |step| match &step.action {
-            Action::Delete { node } if anew => Some(node),
+            Action::Delete { node } if new_cluster => Some(node),
             Action::Initialise { node } | Action::Join { node, .. } => {
-                let replaced = anew || matches!(step.action, Action::Join { anew: true, .. });
+                let replaced = new_cluster || matches!(step.action, Action::Join { anew: true, .. });
                 let recovers = observed.nodes.get(node).is_some_and(|seen| seen.has_pool);
                 (replaced && !recovers).then_some(node)
             }

@@ -1,16 +1,17 @@
 //! What a command without a plan is about to destroy: `reboot`, `stop`, `reset` and `down`.
 
 use crate::{
-    Host, Layout, Record, down, files,
+    Host, Layout, Record, bare, down, files,
     machines::state_disk,
     members::{self, records::Records},
     observe::ObservedNode,
     plan::{Deletion, DeletionKind},
+    remote,
 };
-use futures_util::future::select_ok;
+use futures_util::future::{join_all, select_ok};
 use std::time::Duration;
 use stead_machine::supervise;
-use stead_model::{ClusterName, NodeName};
+use stead_model::{ClusterName, NodeName, agent::DiskOutcome};
 
 /// The command must not wait long for a cluster that has no quorum.
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -20,6 +21,13 @@ const ASKED: usize = 2;
 /// Warnings about nodes that keep their engine's state in memory and are about to stop. `clean`: they are not killed.
 /// Empty `nodes` means all.
 pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean: bool) -> Vec<String> {
+    if bare::is_one(host, cluster).unwrap_or(false) {
+        return join_all(nodes.iter().map(|node| of_bare_machine(host, cluster, node)))
+            .await
+            .into_iter()
+            .flatten()
+            .collect();
+    }
     let layout = host.layout(cluster);
     let Ok(Some(record)) = Record::load(&layout) else { return Vec::new() };
     let engine = record.engine;
@@ -53,6 +61,25 @@ pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean
         warnings.push(format!("{node} has no disk: it loses its {engine} state{own}"));
     }
     warnings
+}
+
+/// Only its agent knows whether a bare-metal machine has found a data disk.
+async fn of_bare_machine(host: &Host, cluster: &ClusterName, node: &str) -> Option<String> {
+    let agent = remote::connect(host, cluster, node).ok()?;
+    let status = agent.status().await.ok()?;
+    let engine = status.engine?.kind;
+    if status.disks.iter().any(|disk| matches!(disk.outcome, DiskOutcome::Found | DiskOutcome::Formatted)) {
+        return None;
+    }
+    let listed = tokio::time::timeout(LIST_TIMEOUT, agent.instances()).await.ok().and_then(Result::ok);
+    let own: Vec<String> =
+        listed.into_iter().flatten().filter(|one| one.node == node).map(|one| one.name).collect();
+    let own = if own.is_empty() {
+        String::new()
+    } else {
+        format!(", and {} unless a storage disk has them", own.join(", "))
+    };
+    Some(format!("{node} has no data disk: it loses its {engine} state{own}"))
 }
 
 /// The instances, volumes and disks that `down` deletes, sorted.

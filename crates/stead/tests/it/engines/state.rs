@@ -76,6 +76,14 @@ impl Lab {
         self.w.status(self.name)["warnings"].to_string().contains("in memory")
     }
 
+    fn survives_the_loss_of_the_database(&self) {
+        self.lose_state(&["node1", "node2"]);
+        self.up();
+        // Only the database knew for certain whether it was running.
+        self.w.stead(&["exec", "-T", self.name, "node1", "--", self.client, "start", "c1"]);
+        self.is_intact("the loss of the whole database");
+    }
+
     fn survives_restarts(&self) {
         self.w.ok(&["reboot", self.name, "node2"]);
         self.is_intact("a reboot");
@@ -115,9 +123,7 @@ fn faults_of_lxd_nodes_lose_no_instance() {
     }
     let Some(lab) = Lab::new(test, "t-pool-lxd", "lxd-node", "lxc") else { return };
     lab.survives_restarts();
-    lab.lose_state(&["node1", "node2"]);
-    lab.up();
-    lab.is_intact("the loss of the whole database");
+    lab.survives_the_loss_of_the_database();
     lab.w.down(lab.name);
 }
 
@@ -129,9 +135,7 @@ fn faults_of_incus_nodes_lose_no_instance() {
     }
     let Some(lab) = Lab::new(test, "t-pool-all", "incus-node", "incus") else { return };
     let (w, name) = (&lab.w, lab.name);
-    lab.lose_state(&["node1", "node2"]);
-    lab.up();
-    lab.is_intact("the loss of the whole database");
+    lab.survives_the_loss_of_the_database();
     assert!(lab.has_state_in_memory());
     fs::write(w.state.join("overlay/etc/motd"), "two\n").unwrap();
     assert!(w.ok(&["up", &lab.file, "--dry-run"]).contains("node2: save its state to disk"));
