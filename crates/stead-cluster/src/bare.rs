@@ -18,14 +18,18 @@ use futures_util::future::join_all;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
+    net::UdpSocket,
     sync::Arc,
     time::Duration,
 };
 use stead_agent::{Client, ClientError};
+use stead_image::metal::CMDLINE_EXTENSION;
 use stead_model::{
     ClusterName, Digest, ImageName, MacAddress, NodeName, NodeSpec,
     agent::{EngineState, JoinRequest, JoinTokenRequest},
-    cluster::{Nodes, ResolvedNode},
+    cluster::ResolvedNode,
+    metal::cmdline,
+    node::RootUpper,
 };
 
 /// How long a bare machine may take to be running after a start: the firmware of large servers takes minutes.
@@ -72,6 +76,8 @@ pub struct BareNode {
     pub mac: MacAddress,
     /// What it boots with.
     pub spec: NodeSpec,
+    /// Its own kernel arguments: its disks and its `kernel_arguments`.
+    pub arguments: String,
 }
 
 impl BareNode {
@@ -86,12 +92,13 @@ impl BareNode {
 }
 
 /// A cluster of bare machines.
-#[derive(Debug)]
 pub struct BareCluster {
     layout: Layout,
     record: Record,
     inputs: Kept,
     nodes: Vec<BareNode>,
+    pki: Pki,
+    is_new: bool,
 }
 
 /// What specs are made of, besides the record.
@@ -103,10 +110,11 @@ struct Kept {
 }
 
 impl BareCluster {
-    /// Prepares a cluster file's nodes: certificates, and specs. Makes files only.
+    /// Prepares a cluster file's nodes: certificates and specs. The file must have passed
+    /// [`stead_model::metal::check::cluster_from_yaml`]. The cluster's files stay unchanged until [`Self::save`].
     ///
     /// # Errors
-    /// A node has no hardware address, another cluster has the name, or the image does not fit.
+    /// Another cluster has the name, or the image does not fit.
     pub async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Self, ClusterError> {
         let UpRequest { spec, base_dir } = request;
         let refused = |why: String| Err(ClusterError::Refused(why));
@@ -115,16 +123,6 @@ impl BareCluster {
                 "cluster {} is one of machines on this host: give this one another name",
                 spec.name
             ));
-        }
-        let unnamed = match &spec.nodes {
-            Nodes::Count(_) | Nodes::Roles(_) => Some("`nodes` is no list".to_owned()),
-            Nodes::List(nodes) => {
-                let unnamed = nodes.iter().find(|node| node.mac.is_none());
-                unnamed.map(|node| format!("node {} has no `mac`", node.name))
-            }
-        };
-        if let Some(what) = unnamed {
-            return refused(format!("{what}: bare machines are listed with the address that each boots by"));
         }
         let store = host.store()?;
         let (image, manifest) = store.manifest(&spec.image)?;
@@ -136,8 +134,10 @@ impl BareCluster {
             ));
         }
         let layout = layout(host, &spec.name);
-        let _lock = layout.take_lock()?;
-        let members = Record::load(&layout)?.map(|old| old.members).unwrap_or_default();
+        crate::formats::check_cluster(&layout)?;
+        let old = Record::load(&layout)?;
+        let is_new = old.is_none();
+        let members = old.map(|old| old.members).unwrap_or_default();
         let record = Record {
             schema: 1,
             spec,
@@ -149,12 +149,6 @@ impl BareCluster {
             restoring: None,
             stopped: false,
         };
-        if let Some(node) = record.spec.resolve().iter().find(|node| node.image.is_some()) {
-            return refused(format!(
-                "node {}: its role has an image of its own: bare machines of a cluster boot the same image",
-                node.name
-            ));
-        }
         let overlays = overlay_layers(&store, &record, events).await?;
         let same = overlays.values().next().cloned().unwrap_or_default();
         if let Some((node, _)) = overlays.iter().find(|(_, own)| **own != same) {
@@ -162,10 +156,10 @@ impl BareCluster {
                 "node {node} has overlays of its own: bare machines of a cluster boot the same image"
             ));
         }
-        record.save(&layout)?;
+        let pki = Pki::load(&layout, &record)?;
         let inputs =
             Kept { overlays: same, manifest, manifests: manifests::read(&record.spec, &record.base_dir)? };
-        let mut cluster = Self { layout, record, inputs, nodes: Vec::new() };
+        let mut cluster = Self { layout, record, inputs, nodes: Vec::new(), pki, is_new };
         cluster.make_specs()?;
         Ok(cluster)
     }
@@ -191,8 +185,6 @@ impl BareCluster {
     }
 
     fn make_specs(&mut self) -> Result<(), ClusterError> {
-        let pki = Pki::load(&self.layout, &self.record)?;
-        pki.save(&self.layout)?;
         let no_overlays = BTreeMap::new();
         let specs = desired::node_specs(&Inputs {
             layout: &self.layout,
@@ -202,7 +194,7 @@ impl BareCluster {
             blobs: std::path::PathBuf::new(),
             overlays: &no_overlays,
             manifests: &self.inputs.manifests,
-            identities: &pki.nodes,
+            identities: &self.pki.nodes,
             host: &Default::default(),
             auto: stead_machine::backend::ALL[0],
             templates: std::path::PathBuf::new(),
@@ -212,11 +204,58 @@ impl BareCluster {
         let mac = |node: &ResolvedNode| node.nics.first().map(|nic| nic.mac);
         self.nodes.clear();
         for (spec, node) in specs.into_iter().zip(&macs) {
-            files::private_dir(&self.layout.node_spec_dir(&node.name))?;
-            files::write_json(&self.layout.node_spec_dir(&node.name).join("node.json"), &spec)?;
-            self.nodes.extend(mac(node).map(|mac| BareNode { mac, spec }));
+            self.nodes.extend(mac(node).map(|mac| BareNode { mac, spec, arguments: cmdline::of_node(node) }));
         }
         Ok(())
+    }
+
+    /// Whether the cluster had no files before: none of its machines has been set up.
+    pub fn is_new(&self) -> bool {
+        self.is_new
+    }
+
+    /// Writes the certificates, the specs and the record.
+    ///
+    /// # Errors
+    /// A file cannot be written.
+    pub fn save(&self) -> Result<(), ClusterError> {
+        let _lock = self.layout.take_lock()?;
+        self.record.save(&self.layout)?;
+        self.pki.save(&self.layout)?;
+        for node in &self.nodes {
+            let directory = self.layout.node_spec_dir(&node.spec.name);
+            let path = directory.join("node.json");
+            files::private_dir(&directory)?;
+            files::write(
+                &path.with_extension(CMDLINE_EXTENSION),
+                format!("{}\n", node.arguments).as_bytes(),
+            )?;
+            files::write_json(&path, &node.spec)?;
+        }
+        Ok(())
+    }
+
+    /// Settings and host conditions that the operator may not expect.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let addresses = self.nodes.iter().filter_map(|node| observe::agent_address(&node.spec));
+        if let Some(e) = addresses.filter_map(|address| HostDialer::check(address).err()).next() {
+            warnings.push(format!("this host cannot manage the nodes: {}", e.with_remedy()));
+        }
+        let first = self.nodes.first().and_then(|node| node.spec.network.nameservers.first());
+        // Only a local address can be bound.
+        if let Some(address) = first.filter(|address| UdpSocket::bind((**address, 0)).is_err()) {
+            warnings.push(format!(
+                "the nodes use {address} as their name server, and it is not an address of this host; `host` in the first network selects it"
+            ));
+        }
+        if self.nodes.iter().any(|node| node.spec.root != RootUpper::Tmpfs) {
+            warnings.push(
+                "persistent_root applies only to nodes that boot from a disk or CD made with their spec"
+                    .to_owned(),
+            );
+        }
+        warnings
     }
 
     /// Has nodes join the engine's cluster as they come, until it is dropped. `changed` gets the nodes anew when what they boot with has
@@ -276,9 +315,9 @@ impl BareCluster {
             }
             for (agent, state) in agents.iter().zip(&states) {
                 if state.is_some_and(is_online) && self.record.members.insert(agent.node().clone()) {
-                    self.record.save(&self.layout)?;
                     events.node(agent.node(), "online", "is a member");
                     self.make_specs()?;
+                    self.save()?;
                     changed(&self.nodes)?;
                 }
             }

@@ -9,14 +9,19 @@ use crate::ServeError;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 use stead_files::Durability;
+use stead_image::metal::{join_arguments, spec_arguments};
 use stead_model::format::{Format, Stored};
-use stead_model::{Digest, MacAddress, NodeSpec, metal::Claim, text::MAX_TEXT_BYTES};
+use stead_model::{
+    Digest, MacAddress,
+    metal::{Claim, check, cmdline::History},
+    text::MAX_TEXT_BYTES,
+};
 
 /// How long a ticket is good: a slow machine loads an image for minutes.
 const VALID: Duration = Duration::from_secs(1800);
@@ -30,6 +35,8 @@ pub struct Machine {
     pub node: String,
     /// Its node spec, as JSON. It has keys.
     pub spec: String,
+    /// Its own kernel arguments.
+    pub arguments: String,
 }
 
 impl std::fmt::Debug for Machine {
@@ -66,6 +73,14 @@ struct Issued {
     until: Instant,
 }
 
+/// A claim that was granted. Its sender may repeat it, because the reply can be lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Granted {
+    /// Hash of the sender's secret, which only ever travels over TLS.
+    secret: [u8; 32],
+    until: Instant,
+}
+
 /// Why a spec is not given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -77,7 +92,8 @@ pub enum Refusal {
     Ticket,
     /// The spec was given out.
     #[error(
-        "this spec was given out before: if that was this machine, `stead serve --again MAC` gives it once more"
+        "this spec was given out before, and the machine did not find it on its data disk: check that disk. If it was replaced, \
+         `stead serve --again MAC` gives the spec once more and lets the machine format a blank disk"
     )]
     Given,
 }
@@ -87,7 +103,10 @@ pub enum Refusal {
 pub struct Book {
     machines: BTreeMap<MacAddress, Machine>,
     tickets: BTreeMap<MacAddress, Issued>,
+    granted: BTreeMap<MacAddress, Granted>,
     given: Given,
+    /// Machines that [`Book::commit`] marks as new.
+    again: BTreeSet<MacAddress>,
     file: PathBuf,
     /// Whether specs are given each time.
     is_open: bool,
@@ -105,7 +124,7 @@ impl Book {
         is_open: bool,
     ) -> Result<Self, ServeError> {
         let read = |source| ServeError::File { what: "read", path: file.to_owned(), source };
-        let mut given: Given = stead_files::read_json(file).map_err(read)?.unwrap_or_default();
+        let given: Given = stead_files::read_json(file).map_err(read)?.unwrap_or_default();
         let mut known = BTreeMap::new();
         for machine in machines {
             let mac = machine.mac;
@@ -117,11 +136,33 @@ impl Book {
             if !known.contains_key(mac) {
                 return Err(ServeError::Input(format!("{mac} is not the address of a machine here")));
             }
-            given.given.remove(mac);
         }
-        let book = Self { machines: known, tickets: BTreeMap::new(), given, file: file.to_owned(), is_open };
-        book.save()?;
-        Ok(book)
+        Ok(Self {
+            machines: known,
+            tickets: BTreeMap::new(),
+            granted: BTreeMap::new(),
+            given,
+            again: again.iter().copied().collect(),
+            file: file.to_owned(),
+            is_open,
+        })
+    }
+
+    /// Stores the machines in `again` as new. Call it once the server is ready.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn commit(&mut self) -> Result<(), ServeError> {
+        let again = std::mem::take(&mut self.again);
+        self.given.given.retain(|mac, _| !again.contains(mac));
+        self.save()
+    }
+
+    /// A machine's kernel arguments: whether it was set up before, its own, then those of all machines.
+    pub fn arguments(&self, machine: &Machine, common: &str) -> String {
+        let history =
+            if self.given.given.contains_key(&machine.mac) { History::Existing } else { History::New };
+        join_arguments(&[&history.argument(), &machine.arguments, common])
     }
 
     fn save(&self) -> Result<(), ServeError> {
@@ -158,21 +199,38 @@ impl Book {
         (issued.token == hash(token) && now < issued.until).then(|| self.machine(mac).map(Machine::digest))?
     }
 
-    /// Gives out a spec. That it was given is on the disk before anybody has it.
+    /// Gives out a spec. That it was given is on the disk before anybody has it. A claim with the `secret` of the last granted
+    /// one is granted again.
     ///
     /// # Errors
     /// [`Refusal`]; the outer error is about the file.
-    pub fn claim(&mut self, claim: &Claim, now: Instant) -> Result<Result<Machine, Refusal>, ServeError> {
+    pub fn claim(
+        &mut self,
+        claim: &Claim,
+        secret: Option<&str>,
+        now: Instant,
+    ) -> Result<Result<Machine, Refusal>, ServeError> {
         let Some(machine) = self.machine(claim.mac).cloned() else { return Ok(Err(Refusal::Stranger)) };
+        let secret = secret.map(hash);
+        // Only the spec that was recorded as given can be repeated.
+        if self.granted.get(&claim.mac).is_some_and(|last| Some(last.secret) == secret && now < last.until)
+            && self.given.given.get(&claim.mac) == Some(&machine.digest())
+        {
+            return Ok(Ok(machine));
+        }
         let Some(wanted) = self.ticket(claim.mac, &claim.token, now) else {
             return Ok(Err(Refusal::Ticket));
         };
-        self.tickets.remove(&claim.mac);
         if self.given.given.get(&claim.mac) == Some(&wanted) && !self.is_open {
+            self.tickets.remove(&claim.mac);
             return Ok(Err(Refusal::Given));
         }
+        let before = self.given.given.clone();
         self.given.given.insert(claim.mac, wanted);
-        self.save()?;
+        // The spec is not sent if this fails, so it must not count as given.
+        self.save().inspect_err(|_| self.given.given = before)?;
+        self.tickets.remove(&claim.mac);
+        self.granted.extend(secret.map(|secret| (claim.mac, Granted { secret, until: now + VALID })));
         Ok(Ok(machine))
     }
 }
@@ -207,11 +265,11 @@ pub fn read_folder(folder: &Path) -> Result<Vec<Machine>, ServeError> {
             return Err(ServeError::Input(format!("{} is too long for a node spec", path.display())));
         }
         let spec = fs::read_to_string(&path).map_err(failed(&path))?;
-        let node = NodeSpec::from_json(&path.display().to_string(), &spec)
+        let node = check::spec_from_json(&path.display().to_string(), &spec)
             .map_err(|e| ServeError::Input(e.to_string()))?
             .name
             .to_string();
-        machines.push(Machine { mac, node, spec });
+        machines.push(Machine { mac, node, spec, arguments: spec_arguments(&path)? });
     }
     machines.sort_by_key(|machine| machine.mac);
     Ok(machines)
@@ -224,7 +282,7 @@ mod tests {
     const MAC: MacAddress = MacAddress([0x52, 0x54, 0, 0, 0, 1]);
 
     fn machine(spec: &str) -> Machine {
-        Machine { mac: MAC, node: "n1".into(), spec: spec.into() }
+        Machine { mac: MAC, node: "n1".into(), spec: spec.into(), arguments: "own".into() }
     }
 
     fn claim(token: &str) -> Claim {
@@ -238,24 +296,62 @@ mod tests {
         let now = Instant::now();
         let open = |again: &[MacAddress]| Book::open(vec![machine("one")], &file, again, false).unwrap();
         let mut book = open(&[]);
-        assert_eq!(book.claim(&claim("a"), now).unwrap(), Err(Refusal::Ticket));
+        assert_eq!(book.claim(&claim("a"), None, now).unwrap(), Err(Refusal::Ticket));
         book.issue(MAC, "a", now);
         assert_eq!(book.ticket(MAC, "a", now), Some(digest("one")));
-        assert_eq!(book.claim(&claim("b"), now).unwrap(), Err(Refusal::Ticket));
-        assert_eq!(book.claim(&claim("a"), now).unwrap(), Ok(machine("one")));
+        assert_eq!(book.claim(&claim("b"), None, now).unwrap(), Err(Refusal::Ticket));
+        assert_eq!(book.claim(&claim("a"), None, now).unwrap(), Ok(machine("one")));
         // The ticket was used; another one does not help, also after a restart.
-        assert_eq!(book.claim(&claim("a"), now).unwrap(), Err(Refusal::Ticket));
+        assert_eq!(book.claim(&claim("a"), None, now).unwrap(), Err(Refusal::Ticket));
         for mut book in [book, open(&[])] {
             book.issue(MAC, "c", now);
-            assert_eq!(book.claim(&claim("c"), now).unwrap(), Err(Refusal::Given));
+            assert_eq!(book.claim(&claim("c"), None, now).unwrap(), Err(Refusal::Given));
         }
         // Unless the operator says so, or it is another spec.
         let mut book = open(&[MAC]);
+        book.commit().unwrap();
         book.issue(MAC, "d", now);
-        assert!(book.claim(&claim("d"), now).unwrap().is_ok());
+        assert!(book.claim(&claim("d"), None, now).unwrap().is_ok());
         book.change(MAC, "two".into());
         book.issue(MAC, "e", now);
-        assert_eq!(book.claim(&claim("e"), now).unwrap(), Ok(machine("two")));
+        assert_eq!(book.claim(&claim("e"), None, now).unwrap(), Ok(machine("two")));
+    }
+
+    #[test]
+    fn a_spec_that_did_not_arrive_can_be_claimed_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (state, now) = (dir.path().join("state"), Instant::now());
+        let mut book = Book::open(vec![machine("one")], &state.join("given.json"), &[], false).unwrap();
+        book.issue(MAC, "a", now);
+        assert!(book.claim(&claim("a"), Some("secret"), now).is_err(), "its directory is missing");
+        fs::create_dir(&state).unwrap();
+        for _ in 0..2 {
+            assert_eq!(book.claim(&claim("a"), Some("secret"), now).unwrap(), Ok(machine("one")));
+        }
+        // An eavesdropper has the ticket, but not the secret.
+        for secret in [None, Some("guess")] {
+            assert_eq!(book.claim(&claim("a"), secret, now).unwrap(), Err(Refusal::Ticket));
+        }
+        assert_eq!(book.claim(&claim("a"), Some("secret"), now + VALID).unwrap(), Err(Refusal::Ticket));
+    }
+
+    #[test]
+    fn a_machine_learns_whether_it_was_set_up_before() {
+        let dir = tempfile::tempdir().unwrap();
+        let now = Instant::now();
+        let open = |again: &[MacAddress]| {
+            Book::open(vec![machine("one")], &dir.path().join("g"), again, true).unwrap()
+        };
+        let arguments = |book: &Book| book.arguments(&machine("one"), "all");
+        let mut book = open(&[]);
+        assert_eq!(arguments(&book), "stead.state=new own all");
+        book.issue(MAC, "a", now);
+        book.claim(&claim("a"), None, now).unwrap().unwrap();
+        // A server that does not start changes nothing.
+        drop(open(&[MAC]));
+        assert_eq!(arguments(&open(&[])), "stead.state=existing own all");
+        open(&[MAC]).commit().unwrap();
+        assert_eq!(arguments(&open(&[])), "stead.state=new own all");
     }
 
     #[test]
@@ -265,11 +361,11 @@ mod tests {
         let mut book = Book::open(vec![machine("one")], &dir.path().join("g"), &[], true).unwrap();
         book.issue(MAC, "a", now);
         assert_eq!(book.ticket(MAC, "a", now + VALID), None);
-        assert_eq!(book.claim(&claim("a"), now + VALID).unwrap(), Err(Refusal::Ticket));
+        assert_eq!(book.claim(&claim("a"), None, now + VALID).unwrap(), Err(Refusal::Ticket));
         // An open book gives each time.
         for token in ["b", "c"] {
             book.issue(MAC, token, now);
-            assert!(book.claim(&claim(token), now).unwrap().is_ok());
+            assert!(book.claim(&claim(token), None, now).unwrap().is_ok());
         }
     }
 
@@ -280,7 +376,7 @@ mod tests {
         let now = Instant::now();
         let mut book = Book::open(vec![machine("KEY")], &file, &[], false).unwrap();
         book.issue(MAC, "TOKEN", now);
-        book.claim(&claim("TOKEN"), now).unwrap().unwrap();
+        book.claim(&claim("TOKEN"), None, now).unwrap().unwrap();
         let text = fs::read_to_string(&file).unwrap() + &format!("{book:?}");
         assert!(!text.contains("TOKEN") && !text.contains("KEY"), "{text}");
     }

@@ -60,7 +60,7 @@ pub enum Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Stranger { mac } => write!(f, "{mac}  is not known: add it, and it boots"),
+            Self::Stranger { mac } => write!(f, "{mac}  is not known: add it and restart `stead serve`"),
             Self::Offered { mac, file } => write!(f, "{mac}  was sent to {file}"),
             Self::Booting { mac, node } => write!(f, "{mac}  boots as {node}"),
             Self::Loading { mac, node } => write!(f, "{mac}  {node} loads its image"),

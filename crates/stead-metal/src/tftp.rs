@@ -137,11 +137,14 @@ pub enum Heard {
     End,
 }
 
+/// The served files, by name.
+pub type Files = BTreeMap<&'static str, Arc<Vec<u8>>>;
+
 /// The files, read once: each has a megabyte at most.
 ///
 /// # Errors
 /// One is missing.
-pub fn files(folder: &Path) -> Result<BTreeMap<&'static str, Arc<Vec<u8>>>, ServeError> {
+pub fn files(folder: &Path) -> Result<Files, ServeError> {
     let read = |name: &'static str| {
         let path = folder.join(name);
         let bytes = fs::read(&path).map_err(|source| ServeError::File { what: "read", path, source })?;
@@ -154,7 +157,7 @@ pub fn files(folder: &Path) -> Result<BTreeMap<&'static str, Arc<Vec<u8>>>, Serv
 ///
 /// # Errors
 /// It cannot listen.
-pub async fn serve(listen: IpAddr, files: BTreeMap<&'static str, Arc<Vec<u8>>>) -> Result<(), ServeError> {
+pub async fn serve(listen: IpAddr, files: Files) -> Result<(), ServeError> {
     let address = SocketAddr::new(listen, PORT);
     let socket = UdpSocket::bind(address).await.map_err(|source| ServeError::Listen {
         what: "UDP",

@@ -18,7 +18,7 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     os::unix::fs::FileExt,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -26,10 +26,10 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 use stead_agent::{pki::ClusterCa, tls};
-use stead_image::metal::{Bare, initrd_part, pxe, pxe::Piece};
+use stead_image::metal::{Bare, initrd_part, join_arguments, pxe, pxe::Piece};
 use stead_model::{
     ClusterName, MacAddress, NodeName,
-    metal::{Claim, Ticket},
+    metal::{Claim, Ticket, cmdline},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -73,6 +73,23 @@ pub struct Settings {
     pub proxy_dhcp: Option<String>,
 }
 
+impl Settings {
+    /// The interface for proxyDHCP, and the address that it announces.
+    fn proxy(&self) -> Result<Option<(String, Ipv4Addr)>, ServeError> {
+        let Some(interface) = &self.proxy_dhcp else { return Ok(None) };
+        // The kernel binds to all interfaces for an empty name, and truncates a long one.
+        if !(1..=15).contains(&interface.len()) {
+            return Err(ServeError::Input(format!("--proxy-dhcp: {interface:?} is not an interface name")));
+        }
+        match self.listen.ip() {
+            IpAddr::V4(server) if !server.is_unspecified() => Ok(Some((interface.clone(), server))),
+            _ => Err(ServeError::Input(
+                "--proxy-dhcp needs --listen with this host's IPv4 address on that interface".to_owned(),
+            )),
+        }
+    }
+}
+
 /// A part of the initrd that is the same for all machines.
 #[derive(Debug, Clone)]
 enum Part {
@@ -98,9 +115,12 @@ impl Part {
 /// The server.
 pub struct Server {
     shared: Arc<Shared>,
-    settings: Settings,
+    listen: IpAddr,
     listener: TcpListener,
     acceptor: TlsAcceptor,
+    tftp: Option<tftp::Files>,
+    /// The interface for proxyDHCP, and the address that it announces.
+    proxy: Option<(String, Ipv4Addr)>,
 }
 
 struct Shared {
@@ -130,6 +150,13 @@ impl Server {
         book: Arc<Mutex<Book>>,
         tell: Tell,
     ) -> Result<Self, ServeError> {
+        for machine in lock(&book).machines() {
+            let arguments = join_arguments(&[&machine.arguments, &settings.arguments]);
+            cmdline::check(&arguments)
+                .map_err(|e| ServeError::Input(format!("node {}: {e}", machine.node)))?;
+        }
+        let proxy = settings.proxy()?;
+        let tftp = settings.tftp.then(|| tftp::files(tftp::FOLDER.as_ref())).transpose()?;
         let address = settings.listen;
         let listen = |source| ServeError::Listen { what: "TCP", address, source };
         let listener = TcpListener::bind(address).await.map_err(listen)?;
@@ -154,7 +181,7 @@ impl Server {
             tell,
         };
         let acceptor = TlsAcceptor::from(tls::visited_config(&identity)?);
-        Ok(Self { shared: Arc::new(shared), settings, listener, acceptor })
+        Ok(Self { shared: Arc::new(shared), listen: address.ip(), listener, acceptor, tftp, proxy })
     }
 
     /// The port that it listens on.
@@ -167,32 +194,20 @@ impl Server {
     /// # Errors
     /// It cannot listen for TFTP or DHCP.
     pub async fn run(self) -> Result<(), ServeError> {
-        let Self { shared, settings, listener, acceptor } = self;
+        let Self { shared, listen, listener, acceptor, tftp, proxy } = self;
         let web = async {
             accept(&listener, &acceptor, &shared).await;
             Ok::<(), ServeError>(())
         };
         let tftp = async {
-            if !settings.tftp {
-                return std::future::pending().await;
-            }
-            tftp::serve(settings.listen.ip(), tftp::files(tftp::FOLDER.as_ref())?).await
+            let Some(files) = tftp else { return std::future::pending().await };
+            tftp::serve(listen, files).await
         };
         let dhcp = async {
-            let Some(interface) = &settings.proxy_dhcp else { return std::future::pending().await };
-            let IpAddr::V4(server) = settings.listen.ip() else {
-                return Err(ServeError::Input(
-                    "proxyDHCP needs an IPv4 address to send machines to".to_owned(),
-                ));
-            };
-            if server.is_unspecified() {
-                return Err(ServeError::Input(
-                    "proxyDHCP has to say where this server is: give --listen its address".to_owned(),
-                ));
-            }
+            let Some((interface, server)) = proxy else { return std::future::pending().await };
             let script = format!("http://{server}:{}/boot.ipxe", shared.port);
             let is_known = |mac| !shared.is_strict || lock(&shared.book).machine(mac).is_some();
-            dhcp::serve(interface, dhcp::Offer { server, script }, is_known, &shared.tell).await
+            dhcp::serve(&interface, dhcp::Offer { server, script }, is_known, &shared.tell).await
         };
         tokio::try_join!(web, tftp, dhcp).map(drop)
     }
@@ -322,7 +337,9 @@ impl Shared {
 
     fn script(&self, mac: MacAddress) -> Response<Body> {
         let mut book = lock(&self.book);
-        let Some(node) = book.machine(mac).map(|machine| machine.node.clone()) else {
+        let known =
+            book.machine(mac).map(|machine| (machine.node.clone(), book.arguments(machine, &self.arguments)));
+        let Some((node, arguments)) = known else {
             drop(book);
             (self.tell)(Event::Stranger { mac });
             return match self.is_strict {
@@ -335,7 +352,7 @@ impl Shared {
         drop(book);
         (self.tell)(Event::Booting { mac, node });
         let address = mac.to_string().replace(':', "-");
-        text(StatusCode::OK, pxe::script("/kernel", &format!("/initrd/{address}/{token}"), &self.arguments))
+        text(StatusCode::OK, pxe::script("/kernel", &format!("/initrd/{address}/{token}"), &arguments))
     }
 
     /// The archive with a machine's ticket, for the end of its initrd.
@@ -348,10 +365,18 @@ impl Shared {
         let ticket =
             Ticket { server, ca_pem: self.ca_pem.clone(), time_s, mac, spec, token: token.to_owned() };
         (self.tell)(Event::Loading { mac, node });
-        Some(initrd_part(vec![(Ticket::FILE.to_owned(), serde_json::to_vec(&ticket).ok()?)]))
+        Some(initrd_part(vec![(
+            Ticket::FILE.to_owned(),
+            stead_model::format::encode(&ticket).ok()?.to_string().into_bytes(),
+        )]))
     }
 
     async fn claim(&self, request: Request<Incoming>, caller: Caller) -> Response<Body> {
+        let secret = request
+            .headers()
+            .get(Ticket::RETRY_HEADER)
+            .and_then(|value| value.to_str().ok())
+            .map(str::to_owned);
         let bytes = match timeout(HEAD, Limited::new(request.into_body(), MOST_CLAIM).collect()).await {
             Ok(Ok(collected)) => collected.to_bytes(),
             Ok(Err(e)) if e.is::<LengthLimitError>() => {
@@ -363,7 +388,7 @@ impl Shared {
             return text(StatusCode::BAD_REQUEST, String::new());
         };
         let (mac, from) = (claim.mac, caller.from);
-        let given = lock(&self.book).claim(&claim, Instant::now());
+        let given = lock(&self.book).claim(&claim, secret.as_deref(), Instant::now());
         match given {
             Ok(Ok(machine)) => {
                 (self.tell)(Event::Claimed { mac, node: machine.node, to: from });

@@ -2,10 +2,13 @@
 //!
 //! `docs/metal.md` has the layout of a disk. Everything here is a value or a pure function of one.
 
+pub mod check;
+pub mod cmdline;
+
 use crate::{
+    format::{self, Format, FormatError, Stored},
     manifest::Digest,
     names::{ImageName, MacAddress},
-    text::{self, SpecError},
 };
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
@@ -188,15 +191,18 @@ impl Contents {
     /// Reads it.
     ///
     /// # Errors
-    /// [`SpecError`].
-    pub fn from_json(json: &str) -> Result<Self, SpecError> {
-        let contents: Self = text::from_json(Self::FILE, json)?;
-        if contents.schema != 1 || contents.layers == 0 {
-            let why = "is of a version that this node does not know, or has no layers";
-            return Err(SpecError::about_json(Self::FILE, json, "schema", why));
+    /// It is invalid, has no layers, or was written by a newer Stead.
+    pub fn from_json(json: &str) -> Result<Self, FormatError> {
+        let contents: Self = format::decode(json.as_bytes())?;
+        if contents.layers == 0 {
+            return Err(FormatError::Invalid { format: Self::FILE, detail: "it lists no layers".to_owned() });
         }
         Ok(contents)
     }
+}
+
+impl Stored for Contents {
+    const FORMAT: Format = Format::with_field("description of a bare-metal image");
 }
 
 /// Which slot boots. It is an environment block of GRUB's: GRUB reads it, and takes back `once` before it tries that slot.
@@ -342,6 +348,12 @@ impl Ticket {
     pub const SERVER: &str = "stead-serve";
     /// Path of the request: a POST of a [`Claim`].
     pub const PATH: &str = "/claim";
+    /// Request header with a random secret of the node. A claim with the same secret may be repeated if the reply was lost.
+    pub const RETRY_HEADER: &str = "stead-claim-secret";
+}
+
+impl Stored for Ticket {
+    const FORMAT: Format = Format::implicit("boot ticket");
 }
 
 impl fmt::Debug for Ticket {

@@ -5,10 +5,10 @@
 
 use crate::{
     blocking::blocking,
-    disks::{self, probe::Content},
+    data_disk::{self, Detection, STORED_SPEC, Scanner},
     files,
     handle::Handle,
-    mounts::{self, Flag, mount_filesystem},
+    mounts,
     network::apply::Netlink,
     reaper::Reaper,
     state::{BootState, Given},
@@ -16,7 +16,7 @@ use crate::{
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, body::Bytes, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
-use rustix::mount::{UnmountFlags, unmount};
+use rustix::rand::{GetRandomFlags, getrandom};
 use rustls_pki_types::ServerName;
 use sha2::{Digest as _, Sha256};
 use std::{error::Error, fs, io, path::Path, time::Duration};
@@ -24,18 +24,13 @@ use stead_agent::tls;
 use stead_model::{
     Digest,
     metal::{Claim, Lease, Ticket},
-    node::{DATA_LABEL, Interface, NetworkSpec, NodeSpec, RootUpper, Route},
-    recipe::Filesystem,
+    node::{Interface, NetworkSpec, NodeSpec, RootUpper, Route},
     text::MAX_TEXT_BYTES,
 };
 use stead_os::mountinfo::Mount;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 
-/// The spec on the disk for data.
-const KEPT: &str = "stead/node.json";
-/// Where that disk is mounted while the spec is read.
-const READING: &str = "/run/stead/kept";
 /// Name of the interface while it asks.
 const INTERFACE: &str = "eth0";
 /// How long the server is tried: a switch may forward nothing for half a minute after a link has come up.
@@ -45,29 +40,63 @@ const TRY: Duration = Duration::from_secs(10);
 /// Pause between two.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Gets the spec of a machine that has none, or says why there is none.
+/// Gets the spec of a bare-metal machine that has none, then selects its data disk. A failure is recorded in `state`.
 pub async fn settle(state: &mut BootState, reaper: &Reaper) {
     let Some(bare) = state.bare.clone() else { return };
-    crate::hardware::settle(reaper).await;
-    let Some((ticket, lease)) = bare.ticket.filter(|_| state.spec.is_none()) else { return };
-    let (disk, wanted) = (bare.data, ticket.spec.clone());
-    let kept = blocking(move || disk.and_then(|disk| read_kept(&disk, &wanted))).await;
-    let text = match kept {
-        Some(text) => {
-            state.note("node spec found on the disk");
-            text
-        }
-        None => match ask(&ticket, lease).await {
-            Ok(text) => {
-                state.note("node spec received");
-                text
-            }
+    let mut scanner = Scanner::new();
+    data_disk::rescan(&mut scanner, reaper).await;
+    if let Some((ticket, lease)) = bare.ticket.filter(|_| state.spec.is_none()) {
+        match obtain(state, &ticket, lease, &mut scanner, reaper).await {
+            Ok(text) => adopt(state, text),
             Err(why) => {
                 state.rescue.get_or_insert(format!("no node spec from {}: {why}", ticket.server));
-                return;
             }
-        },
-    };
+        }
+    }
+    data_disk::select(state, scanner, reaper).await;
+}
+
+/// The spec from the data disk, or else from the server. The disk is waited for first, because the server answers only once.
+async fn obtain(
+    state: &mut BootState,
+    ticket: &Ticket,
+    lease: Lease,
+    scanner: &mut Scanner,
+    reaper: &Reaper,
+) -> Result<String, String> {
+    let wait = data_disk::arguments().map_err(|e| e.to_string())?.wait;
+    let rules = data_disk::rules(None);
+    let rule = data_disk::data_rule(&rules);
+    if let Some(rule) = rule {
+        scanner.set_label(&rule.label);
+        state.note(&format!("waiting up to {} s for a disk with the node spec", wait.as_secs()));
+    }
+    let mut refusal = None;
+    loop {
+        if let Some(text) = scanner.specs().find(|text| digest(text) == ticket.spec) {
+            state.note("node spec found on the disk");
+            return Ok(text.clone());
+        }
+        let detection = scanner.detection(wait);
+        // A data disk with another spec usually means that the spec has changed.
+        let is_outdated = detection == Detection::Settled && scanner.has_state();
+        let should_ask = rule.is_none() || is_outdated || detection == Detection::TimedOut;
+        match refusal {
+            Some(why) if detection == Detection::TimedOut => return Err(why),
+            None if should_ask => match ask(ticket, lease).await {
+                Ok(text) => {
+                    state.note("node spec received");
+                    return Ok(text);
+                }
+                Err(why) => refusal = Some(why),
+            },
+            _ => {}
+        }
+        data_disk::rescan(scanner, reaper).await;
+    }
+}
+
+fn adopt(state: &mut BootState, text: String) {
     match NodeSpec::from_json("node.json", &text) {
         Ok(spec) => {
             if let RootUpper::Disk(_) = spec.root {
@@ -83,22 +112,6 @@ pub async fn settle(state: &mut BootState, reaper: &Reaper) {
             state.rescue.get_or_insert(e.to_string());
         }
     }
-}
-
-/// The spec with this digest, if the disk for data has it.
-fn read_kept(disk: &Path, wanted: &Digest) -> Option<String> {
-    let Ok(Content::Filesystem { kind: Filesystem::Ext4, label, damaged: false }) = disks::look(disk) else {
-        return None;
-    };
-    if label != DATA_LABEL {
-        return None;
-    }
-    let at = Path::new(READING);
-    fs::create_dir_all(at).ok()?;
-    mount_filesystem(&disk.display().to_string(), at, "ext4", &[Flag::Ro], "").ok()?;
-    let text = fs::read_to_string(at.join(KEPT));
-    let _ = unmount(at, UnmountFlags::DETACH);
-    text.ok().filter(|text| digest(text) == *wanted)
 }
 
 fn digest(text: &str) -> Digest {
@@ -127,7 +140,7 @@ fn write_kept(disk: &Path, text: &str) -> io::Result<bool> {
     };
     let mounted = mounts::current().into_iter().find(is_it).map(|mount| mount.at);
     let Some(at) = mounted else { return Ok(false) };
-    files::replace(&at.join(KEPT), text.as_bytes())?;
+    files::replace(&at.join(STORED_SPEC), text.as_bytes())?;
     Ok(true)
 }
 
@@ -147,10 +160,13 @@ fn network(lease: Lease) -> NetworkSpec {
 
 async fn ask(ticket: &Ticket, lease: Lease) -> Result<String, String> {
     let netlink = Netlink::open().map_err(|e| crate::chain(&e))?;
+    let mut secret = [0; 32];
+    getrandom(&mut secret, GetRandomFlags::empty()).map_err(|e| format!("cannot get random bytes: {e}"))?;
+    let secret = Digest::from_bytes(&secret);
     let errors = netlink.set_up(&network(lease)).await;
     let answer = timeout(PATIENCE, async {
         loop {
-            match timeout(TRY, request(ticket)).await {
+            match timeout(TRY, request(ticket, secret.hex())).await {
                 Ok(Ok(answer)) => return answer,
                 // Not there yet, or not any more.
                 Ok(Err(_)) | Err(_) => tokio::time::sleep(PAUSE).await,
@@ -172,7 +188,10 @@ async fn ask(ticket: &Ticket, lease: Lease) -> Result<String, String> {
 }
 
 /// Asks once. The outer error is the network's, and may pass; the inner one the server's, which does not.
-async fn request(ticket: &Ticket) -> Result<Result<String, String>, Box<dyn Error + Send + Sync>> {
+async fn request(
+    ticket: &Ticket,
+    secret: &str,
+) -> Result<Result<String, String>, Box<dyn Error + Send + Sync>> {
     let stream = TcpStream::connect(ticket.server).await?;
     let name = ServerName::try_from(Ticket::SERVER)?;
     let config = tls::visitor_config(&ticket.ca_pem, ticket.time_s)?;
@@ -182,6 +201,7 @@ async fn request(ticket: &Ticket) -> Result<Result<String, String>, Box<dyn Erro
     let claim = serde_json::to_vec(&Claim { mac: ticket.mac, token: ticket.token.clone() })?;
     let request = Request::post(Ticket::PATH)
         .header(header::HOST, Ticket::SERVER)
+        .header(Ticket::RETRY_HEADER, secret)
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::<Bytes>::from(claim))?;
     let answer = sender.send_request(request).await?;

@@ -13,7 +13,7 @@ use stead_model::drivers::Drivers;
 use stead_os::Program;
 
 /// Where the kernel lists its buses, and the devices of each.
-const BUSES: &str = "/sys/bus";
+pub const BUSES: &str = "/sys/bus";
 /// Network cards may load firmware.
 const PATIENCE: Duration = Duration::from_secs(60);
 

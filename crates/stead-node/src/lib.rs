@@ -14,6 +14,7 @@ mod clock;
 pub mod command;
 pub mod connect;
 mod contract;
+mod data_disk;
 pub mod disks;
 pub mod engine;
 pub mod files;

@@ -8,6 +8,10 @@ use crate::{
     files,
     handle::{Handle, Stop},
 };
+use rustix::{
+    fs::{FlockOperation, flock},
+    io::Errno,
+};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::{
@@ -148,21 +152,26 @@ impl Slots {
     /// Writes a new image to the slot that does not run, and has it tried at the next boot.
     ///
     /// # Errors
-    /// [`SlotError`]; the next boot is then as it was.
+    /// [`SlotError`]. A refused image changes nothing; after a failed transfer the running image boots next.
     pub fn install(&self, image: &mut impl Read, size: u64, digest: &Digest) -> Result<(), SlotError> {
-        let (_, choice) = self.read_choice()?;
-        let next = choice.try_other(self.running).map_err(SlotError::Refused)?;
-        // From here on the other slot's image is incomplete.
-        self.choose(Choice::settle(self.running))?;
         let at = |what| {
             let device = self.other.clone();
             move |source| SlotError::Device { what, device, source }
         };
         let mut device = File::options().write(true).open(&self.other).map_err(at("open"))?;
+        // The digest covers the received bytes, so it would not reveal a second writer.
+        match flock(&device, FlockOperation::NonBlockingLockExclusive) {
+            Err(Errno::WOULDBLOCK) => return Err(SlotError::Refused("another image is being installed")),
+            locked => locked.map_err(io::Error::from).map_err(at("lock"))?,
+        }
+        let (_, choice) = self.read_choice()?;
+        let next = choice.try_other(self.running).map_err(SlotError::Refused)?;
         let room = device.seek(SeekFrom::End(0)).map_err(at("look at"))?;
         if size > room {
             return Err(SlotError::TooLarge { size, room });
         }
+        // From here on the other slot's image is incomplete.
+        self.choose(Choice::settle(self.running))?;
         device.write_all_at(&[0; BEGINNING], 0).and_then(|()| device.sync_all()).map_err(at("write"))?;
         let mut beginning = Vec::new();
         Read::by_ref(image)
@@ -278,11 +287,17 @@ mod tests {
         install(&image, image.len() as u64).unwrap();
         assert!(fs::read(dir.path().join("other")).unwrap()[..image.len()] == image[..]);
         assert_eq!(slots.status().unwrap().choice, Choice { good: Slot::A, once: Some(Slot::B) });
+        // A refused image leaves the installed one pending.
+        assert!(matches!(install(&image, 2 << 20), Err(SlotError::TooLarge { .. })));
+        let writer = File::open(dir.path().join("other")).unwrap();
+        flock(&writer, FlockOperation::LockExclusive).unwrap();
+        assert!(matches!(install(&image, image.len() as u64), Err(SlotError::Refused(_))));
+        flock(&writer, FlockOperation::Unlock).unwrap();
+        assert_eq!(slots.status().unwrap().choice.once, Some(Slot::B));
         // One that breaks off takes the place of that one, and is not tried.
         assert!(matches!(install(&image[..50_000], image.len() as u64), Err(SlotError::Damaged { .. })));
         assert_eq!(slots.status().unwrap().choice, Choice::settle(Slot::A));
         assert!(fs::read(dir.path().join("other")).unwrap()[..BEGINNING].iter().all(|b| *b == 0));
-        assert!(matches!(install(&image, 2 << 20), Err(SlotError::TooLarge { .. })));
     }
 
     #[test]

@@ -31,6 +31,9 @@ const SPEC: u64 = 5 << 20;
 /// The least room for an image: later ones are larger.
 const LEAST_SLOT: u64 = 512 << 20;
 
+/// The largest slot, in bytes; more is a mistake in the unit.
+const MAX_SLOT: u64 = 1 << 41;
+
 /// Additions to the image.
 #[derive(Clone, Default)]
 pub struct Options {
@@ -72,6 +75,10 @@ pub fn layout(image: Bytes, slot: Option<Bytes>) -> Result<Layout> {
     let slot = slot.map_or_else(|| image.0.saturating_mul(2).max(LEAST_SLOT), |slot| slot.0);
     if slot < image.0 {
         let why = format!("{} is too little: the image has {image}", Bytes(slot));
+        return Err(ImageError::input("size of a slot", why));
+    }
+    if slot > MAX_SLOT {
+        let why = format!("{} is more than the limit of {}", Bytes(slot), Bytes(MAX_SLOT));
         return Err(ImageError::input("size of a slot", why));
     }
     let sizes = [
@@ -221,11 +228,23 @@ fn write_sparse(file: &File, at: u64, bytes: &[u8]) -> io::Result<()> {
 /// What is there may have been used, and have somebody's data.
 pub(super) fn refuse_present(to: &Path) -> Result<()> {
     match fs::symlink_metadata(to) {
+        // A mistyped device name would become a file in memory, and look like a written disk.
+        Err(_)
+            if to
+                .parent()
+                .and_then(|parent| parent.canonicalize().ok())
+                .is_some_and(|parent| parent == Path::new("/dev")) =>
+        {
+            Err(ImageError::input(
+                to.display().to_string(),
+                "is a device name: choose a new file outside /dev",
+            ))
+        }
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(e) => Err(e).at("look at", to),
         Ok(_) => Err(ImageError::input(
             to.display().to_string(),
-            "exists, and is not overwritten: write to a new file, and that to a disk with `dd bs=4M conv=fsync`",
+            "exists and is not overwritten: choose a new path with --output",
         )),
     }
 }
@@ -243,7 +262,7 @@ pub(super) fn new_file(
         .permissions(Permissions::from_mode(mode))
         .tempfile_in(parent)
         .at("make a file in", parent)?;
-    write(file.as_file_mut()).at("write", to)?;
+    write(file.as_file_mut()).and_then(|()| file.as_file().sync_all()).at("write", to)?;
     file.persist_noclobber(to).map_err(|e| e.error).at("write", to)?;
     Ok(())
 }
@@ -279,6 +298,7 @@ mod tests {
         assert!(
             layout(Bytes::mib(200), Some(Bytes::mib(100))).unwrap_err().to_string().contains("too little")
         );
+        assert!(layout(Bytes::mib(200), Some(Bytes(u64::MAX))).is_err());
         assert_eq!(layout(Bytes::mib(400), None).unwrap().partitions[5].size, Bytes::mib(800));
     }
 
@@ -289,6 +309,9 @@ mod tests {
         new_file(&path, true, |file| file.set_len(10)).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(refuse_present(&path).unwrap_err().to_string().contains("not overwritten"));
+        assert!(
+            refuse_present(Path::new("/dev/no-such-disk")).unwrap_err().to_string().contains("device name")
+        );
         assert!(new_file(&path, true, |file| file.set_len(20)).is_err());
         assert_eq!(fs::metadata(&path).unwrap().len(), 10);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);

@@ -27,7 +27,7 @@ use std::{
 use stead_model::{
     Digest, ImageName, Manifest,
     manifest::Artifact,
-    metal::Contents,
+    metal::{Contents, check, cmdline},
     node::{NodeSpec, VmBoot},
 };
 
@@ -187,8 +187,37 @@ pub fn spec_tar(path: &Path) -> Result<(NodeSpec, Vec<u8>)> {
     let file = File::open(path).map_err(|e| ImageError::input(&shown, format!("cannot be read: {e}")))?;
     file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).at("read", path)?;
     let spec =
-        NodeSpec::from_json(&shown, &text).map_err(|e| ImageError::input("node spec", e.to_string()))?;
+        check::spec_from_json(&shown, &text).map_err(|e| ImageError::input("node spec", e.to_string()))?;
     Ok((spec, tar_of("node.json", &text)))
+}
+
+/// The extension of the file beside a node spec that has the node's own kernel arguments.
+pub const CMDLINE_EXTENSION: &str = "cmdline";
+
+/// The kernel arguments stored beside a node spec: `node.cmdline` for `node.json`. Empty if there is no such file.
+///
+/// # Errors
+/// The file cannot be read, or has invalid arguments.
+pub fn spec_arguments(spec: &Path) -> Result<String> {
+    let path = spec.with_extension(CMDLINE_EXTENSION);
+    let invalid = |why: String| ImageError::input(path.display().to_string(), why);
+    let mut text = String::new();
+    match File::open(&path)
+        .and_then(|file| file.take(2 * cmdline::MAX_BYTES as u64).read_to_string(&mut text))
+    {
+        Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+            return Err(invalid(format!("cannot be read: {e}")));
+        }
+        _ => {}
+    }
+    let arguments = text.trim_end_matches(['\r', '\n']);
+    cmdline::check(arguments).map_err(|e| invalid(e.to_string()))?;
+    Ok(arguments.to_owned())
+}
+
+/// Joins lists of kernel arguments. Later ones take precedence.
+pub fn join_arguments(lists: &[&str]) -> String {
+    lists.iter().filter(|list| !list.is_empty()).copied().collect::<Vec<_>>().join(" ")
 }
 
 /// A tar with one private file.

@@ -12,7 +12,7 @@ use std::{
     os::unix::fs::PermissionsExt,
     path::Path,
 };
-use stead_model::metal::{Carrier, Contents, Lease};
+use stead_model::metal::{Carrier, Contents, Lease, cmdline};
 
 /// A part of an initrd.
 #[derive(Debug)]
@@ -93,6 +93,7 @@ pub struct Options {
 /// Something is there, or a file cannot be written.
 pub fn write(image: &Bare, options: &Options, to: &Path) -> Result<()> {
     disk::refuse_present(to)?;
+    cmdline::check(&options.arguments).map_err(|e| ImageError::input("boot.ipxe", e.to_string()))?;
     let parent = to.parent().unwrap_or(Path::new("/"));
     let beside =
         tempfile::Builder::new().prefix(".new-").tempdir_in(parent).at("make a folder in", parent)?;
@@ -115,6 +116,9 @@ pub fn write(image: &Bare, options: &Options, to: &Path) -> Result<()> {
     let mode = if options.spec.is_some() { 0o700 } else { 0o755 };
     fs::set_permissions(beside.path(), Permissions::from_mode(mode))
         .at("change the mode of", beside.path())?;
+    for name in ["kernel", "initrd", "boot.ipxe"] {
+        File::open(at(name)).and_then(|file| file.sync_all()).at("write", at(name))?;
+    }
     fs::rename(beside.path(), to).at("make", to)?;
     // It has moved: there is nothing to remove.
     let _ = beside.keep();

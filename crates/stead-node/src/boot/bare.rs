@@ -1,11 +1,12 @@
-//! The first stage on a bare machine: finds the image, the node's spec, and a disk for what the node keeps.
+//! The first stage on a bare machine: finds the image and the node's spec.
 //!
 //! On a virtual machine all of that is on drives with names; here it is on the disk that was booted from, on a CD or a USB stick, or in the
-//! initrd ([`Carrier`]). [`rest::take`] gives the node the room behind the images on its own disk.
+//! initrd ([`Carrier`]). [`rest::take`] gives the node the room behind the images on its own disk; other machines get their
+//! data disk from [`crate::data_disk`], once the spec is known.
 
 use super::{first::read_spec_tar, rest};
 use crate::{
-    disks::{self, Decision},
+    disks,
     hardware::Loader,
     mounts::{Flag, mount_filesystem},
     slots::Slots,
@@ -20,8 +21,7 @@ use std::{
 };
 use stead_model::{
     metal::{Carrier, Contents, Lease, Part, Slot, Ticket},
-    node::{DATA_LABEL, VmBoot},
-    recipe::Filesystem,
+    node::VmBoot,
     text::MAX_TEXT_BYTES,
 };
 use stead_os::{
@@ -69,7 +69,7 @@ pub(super) fn find(
     let mut loader = Loader::new();
     match carrier {
         Carrier::Disk { slot, id } => on_disk(*slot, id, &mut loader, machine, warn),
-        Carrier::Medium => on_medium(&mut loader, machine, warn),
+        Carrier::Medium => on_medium(&mut loader, warn),
         Carrier::Memory => in_memory(command_line, &mut loader, machine, warn),
     }
 }
@@ -91,7 +91,7 @@ fn on_disk(
             0 | 1 => Ok(with_id.pop()),
             // Which one was booted from is not known, and one of them may have data.
             _ => Err(format!(
-                "{} are copies of one disk: remove all but one, or write another image to the others",
+                "{} are copies of one disk, and each may hold node state: detach all but one",
                 with_id.iter().map(|(disk, _)| disk.display().to_string()).collect::<Vec<_>>().join(" and ")
             )),
         }
@@ -117,7 +117,7 @@ fn on_disk(
     Ok(Found::new(layers, spec.ok().map(|(node, _)| node)))
 }
 
-fn on_medium(loader: &mut Loader, machine: &mut Bare, warn: &mut dyn FnMut(String)) -> Result<Found, String> {
+fn on_medium(loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<Found, String> {
     loader.load_named("isofs").into_iter().for_each(&mut *warn);
     let folder = Path::new(IMAGE).join(Contents::FOLDER);
     let medium = until_found(loader, || {
@@ -134,7 +134,7 @@ fn on_medium(loader: &mut Loader, machine: &mut Bare, warn: &mut dyn FnMut(Strin
         Ok(media().into_iter().find(is_it))
     })?;
     medium.ok_or("no CD or USB stick has an image")?;
-    found_in(&folder, loader, machine, warn)
+    found_in(&folder, loader, warn)
 }
 
 fn in_memory(
@@ -144,34 +144,28 @@ fn in_memory(
     warn: &mut dyn FnMut(String),
 ) -> Result<Found, String> {
     let top = Path::new("/");
-    let found = found_in(top, loader, machine, warn)?;
+    let found = found_in(top, loader, warn)?;
     if found.spec.is_none()
         && let Ok(text) = fs::read_to_string(top.join(Ticket::FILE))
     {
         // A secret, and what it is for happens once.
         let _ = fs::remove_file(top.join(Ticket::FILE));
-        let ticket = serde_json::from_str(&text).map_err(|e| format!("{}: {e}", Ticket::FILE))?;
+        let ticket =
+            stead_model::format::decode(text.as_bytes()).map_err(|e| format!("{}: {e}", Ticket::FILE))?;
         let lease = Lease::of(command_line).ok_or("the firmware has not said what address it has")?;
         machine.ticket = Some((ticket, lease));
     }
     Ok(found)
 }
 
-/// What lies in a folder, and a disk of the machine for its data.
-fn found_in(
-    folder: &Path,
-    loader: &mut Loader,
-    machine: &mut Bare,
-    warn: &mut dyn FnMut(String),
-) -> Result<Found, String> {
+/// The image and spec in a directory. Also loads the initrd's disk drivers, which are gone after the first stage.
+fn found_in(folder: &Path, loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<Found, String> {
     let (layers, _) = layers(folder)?;
     let spec = File::open(folder.join(Contents::SPEC)).ok().map(read_spec_tar).transpose()?;
-    // Whether there is a disk for data is not known: it gets the time that its drivers need.
     for _ in 0..DRIVER_ROUNDS {
         loader.load().into_iter().for_each(&mut *warn);
         thread::sleep(PAUSE);
     }
-    machine.data = data_disk(&whole_disks());
     Ok(Found::new(layers, spec.map(|(node, _)| node)))
 }
 
@@ -244,50 +238,9 @@ fn layers(folder: &Path) -> Result<(Vec<LoopDevice>, Contents), String> {
     Ok((layers.collect::<Result<_, _>>().map_err(|e| crate::chain(&e))?, contents))
 }
 
-/// The disk for what the node keeps: the one that has it, else the first blank one. Whether a blank one is formatted is for the image's
-/// rules.
-fn data_disk(disks: &[PathBuf]) -> Option<PathBuf> {
-    let is_large = |disk: &&PathBuf| {
-        let size = File::open(disk).and_then(|mut file| file.seek(SeekFrom::End(0)));
-        // The boot partitions of an eMMC are disks, too, and mostly blank.
-        size.is_ok_and(|size| size >= rest::LEAST * SECTOR)
-    };
-    let looked: Vec<(&PathBuf, Decision)> = disks
-        .iter()
-        .filter(is_large)
-        .filter_map(|disk| {
-            Some((disk, disks::decide(&disks::look(disk).ok()?, Filesystem::Ext4, DATA_LABEL)))
-        })
-        .collect();
-    let first = |wanted: Decision| looked.iter().find(|(_, found)| *found == wanted).map(|(disk, _)| *disk);
-    first(Decision::Use).or_else(|| first(Decision::Format)).cloned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::FileExt;
-
-    #[test]
-    fn data_go_to_the_disk_that_has_them_or_to_a_blank_one() {
-        let dir = tempfile::tempdir().unwrap();
-        let disk = |name: &str, size: u64, content: &[(u64, &[u8])]| {
-            let file = File::create(dir.path().join(name)).unwrap();
-            file.set_len(size).unwrap();
-            for (at, piece) in content {
-                file.write_all_at(piece, *at).unwrap();
-            }
-            dir.path().join(name)
-        };
-        let usual = 300 << 20;
-        let foreign = disk("foreign", usual, &[(0, b"XFSB")]);
-        let tiny = disk("tiny", 4 << 20, &[]);
-        let blank = disk("blank", usual, &[]);
-        let ours = disk("ours", usual, &[(1024 + 0x38, &[0x53, 0xef]), (1024 + 0x78, DATA_LABEL.as_bytes())]);
-        assert_eq!(data_disk(&[foreign.clone(), blank.clone(), ours.clone()]), Some(ours));
-        assert_eq!(data_disk(&[foreign.clone(), blank.clone()]), Some(blank));
-        assert_eq!(data_disk(&[foreign, tiny]), None);
-    }
 
     #[test]
     fn an_image_says_what_it_is() {

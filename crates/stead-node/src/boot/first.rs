@@ -3,7 +3,7 @@
 use super::{BootPlan, Device, Facts, SELF_PATH, apply::apply, bare, fork, plan};
 use crate::{
     cgroups::Layout,
-    disks,
+    data_disk, disks,
     handle::say,
     modules::{self, Module},
     mounts::{self, mount_filesystem},
@@ -187,12 +187,21 @@ fn bare_root(state: &mut BootState, carrier: &Carrier, command_line: &str) -> Re
     state.bare = Some(machine.clone());
     let found = found?;
     state.note("image found");
+    let spec = found.spec.as_deref().map(read_spec).transpose()?;
+    state.spec.clone_from(&spec);
+    let is_from_disk = matches!(carrier, Carrier::Disk { .. });
+    // A persistent root needs the data disk now. Otherwise the second stage selects it.
+    if let Some(spec) = spec.as_ref().filter(|spec| !is_from_disk && spec.root != RootUpper::Tmpfs) {
+        machine.data = data_disk::select_for_root(spec)?;
+        state.bare = Some(machine.clone());
+    }
     let mut disks = disks_by_serial();
+    if !is_from_disk {
+        disks.remove(DATA_SERIAL);
+    }
     if let Some(data) = machine.data.as_deref().and_then(device_at) {
         disks.insert(DATA_SERIAL.to_owned(), data);
     }
-    let spec = found.spec.as_deref().map(read_spec).transpose()?;
-    state.spec.clone_from(&spec);
     let upper = match spec.map(|spec| spec.root) {
         Some(RootUpper::Disk(serial)) => {
             let disk = disks.get(&serial).map(|disk| Path::new("/dev").join(&disk.name));

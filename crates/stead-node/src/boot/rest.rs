@@ -22,7 +22,7 @@ use stead_os::{
 /// Sectors to whose multiples partitions begin: 1 MiB.
 const ALIGNMENT: u64 = 2048;
 /// The least room that is taken, in sectors: 256 MiB.
-pub(super) const LEAST: u64 = 512 << 10;
+const LEAST: u64 = 512 << 10;
 /// How many places of the room are looked at besides those where signatures are. A disk that was in use before has something in some of
 /// them, though its old partition table was overwritten. On a disk with heads that takes some seconds, once.
 const SAMPLES: u64 = 500;
@@ -46,9 +46,10 @@ pub(super) fn take(disk: &Path, table: &Table) -> io::Result<Option<String>> {
     let (first, last) = grown.partitions.last().map_or((0, 0), |data| (data.first, data.last));
     let mut room = Window { file, start: first * SECTOR, size: (last + 1 - first) * SECTOR, at: 0 };
     let content = look(&mut room)?;
-    if decide(&content, Filesystem::Ext4, DATA_LABEL) == Decision::Refuse {
+    if !is_usable(&content) {
         return Ok(Some(format!(
-            "the rest of {} has {content}, and is left alone: state is lost at reboot. If nobody needs it, `blkdiscard -z -o {} {}` clears it",
+            "the rest of {} contains {content} and was left unchanged, so state is lost at reboot. It may be the state of an earlier node \
+             whose disk image had another --slot-size. `blkdiscard -f -z -o {} {}` frees the space and permanently erases that data",
             disk.display(),
             room.start,
             disk.display()
@@ -56,6 +57,12 @@ pub(super) fn take(disk: &Path, table: &Table) -> io::Result<Option<String>> {
     }
     write(disk, &grown)?;
     Ok(None)
+}
+
+/// Whether the space is blank or has a node's state. Damaged state also gets its partition, so that it can be repaired.
+fn is_usable(content: &Content) -> bool {
+    matches!(content, Content::Filesystem { label, .. } if label == DATA_LABEL)
+        || decide(content, Filesystem::Ext4, DATA_LABEL) != Decision::Refuse
 }
 
 /// The table with a partition for data, on a disk of so many sectors. `None` if there is no room.
@@ -206,6 +213,9 @@ mod tests {
         assert!(matches!(room(&[((400 << 20) - 512, b"EFI PART")]), Content::Other(_)));
         let kept = room(&[(1024 + 0x38, &[0x53, 0xef]), (1024 + 0x78, DATA_LABEL.as_bytes())]);
         assert_eq!(decide(&kept, Filesystem::Ext4, DATA_LABEL), Decision::Use);
+        let damaged =
+            |label: &str| Content::Filesystem { kind: Filesystem::Ext4, label: label.into(), damaged: true };
+        assert!(is_usable(&damaged(DATA_LABEL)) && !is_usable(&damaged("home")));
     }
 
     proptest! {

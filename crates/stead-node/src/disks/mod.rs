@@ -391,8 +391,9 @@ fn find(rule: &DiskRule, used: &BTreeSet<PathBuf>, in_namespace: bool) -> Option
                 .collect();
             let labelled = |c: &Content| matches!(c, Content::Filesystem { label: l, .. } | Content::Unfinished { label: l } if l == label);
             let found = free.iter().find(|(_, c)| labelled(c));
+            let mut unreserved = free.iter().filter(|(d, _)| !crate::data_disk::is_reserved(d));
             found
-                .or_else(|| free.iter().find(|(_, c)| decide(c, rule.filesystem, label) == Decision::Format))
+                .or_else(|| unreserved.find(|(_, c)| decide(c, rule.filesystem, label) == Decision::Format))
                 .map(|(d, _)| d.clone())
         }
     }

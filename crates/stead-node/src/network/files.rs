@@ -1,7 +1,7 @@
 //! Files of /etc that describe the network to programs.
 
 use std::{collections::BTreeMap, fs, io, net::IpAddr, path::Path};
-use stead_model::node::NetworkSpec;
+use stead_model::{metal::check::is_host_name, node::NetworkSpec};
 
 /// Most nameservers that the C library asks (MAXNS of resolv.h).
 const MAX_NAMESERVERS: usize = 3;
@@ -10,19 +10,20 @@ const MAX_NAMESERVERS: usize = 3;
 const LOOPBACK: &str = "127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n\
     ff02::1 ip6-allnodes\nff02::2 ip6-allrouters\n";
 
-/// /etc/resolv.conf.
+/// /etc/resolv.conf. Search domains that are not host names are left out.
 pub fn resolv_conf(nameservers: &[IpAddr], search: &[String]) -> String {
     let mut text = String::new();
     for server in nameservers.iter().take(MAX_NAMESERVERS) {
         text.push_str(&format!("nameserver {server}\n"));
     }
+    let search: Vec<&str> = search.iter().map(String::as_str).filter(|name| is_host_name(name)).collect();
     if !search.is_empty() {
         text.push_str(&format!("search {}\n", search.join(" ")));
     }
     text
 }
 
-/// /etc/hosts: loopback, the node itself, and the spec's hosts.
+/// /etc/hosts: loopback, the node itself, and the spec's hosts. Names that are not host names are left out.
 pub fn hosts(hostname: &str, domain: &str, spec: &NetworkSpec) -> String {
     let mut text = String::from(LOOPBACK);
     let own: Vec<IpAddr> =
@@ -33,7 +34,7 @@ pub fn hosts(hostname: &str, domain: &str, spec: &NetworkSpec) -> String {
     for (name, addresses) in &spec.hosts {
         names.entry(name).or_insert_with(|| addresses.clone());
     }
-    for (name, addresses) in names {
+    for (name, addresses) in names.into_iter().filter(|(name, _)| is_host_name(name)) {
         for address in addresses {
             if name.contains('.') {
                 text.push_str(&format!("{address} {name}\n"));
@@ -61,6 +62,14 @@ pub fn write(path: &Path, text: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_cannot_add_lines_or_fields() {
+        let spec =
+            serde_json::from_str(r#"{"hosts":{"a\n10.0.0.9 b":["10.0.0.2"],"c d":["10.0.0.3"]}}"#).unwrap();
+        assert_eq!(hosts("n\n10.0.0.9 e", "demo", &spec), LOOPBACK);
+        assert_eq!(resolv_conf(&[], &["a\nnameserver 10.0.0.9".into(), "demo".into()]), "search demo\n");
+    }
 
     #[test]
     fn texts() {

@@ -19,7 +19,10 @@ use stead_cluster::{
 };
 use stead_image::metal::CONSOLES;
 use stead_metal::{Book, Event, Machine, Server, Settings, Tell, book};
-use stead_model::{ClusterSpec, Digest, ImageName, MacAddress};
+use stead_model::{
+    ClusterSpec, Digest, ImageName, MacAddress,
+    metal::{check, cmdline},
+};
 use tokio::sync::mpsc;
 
 /// Boot bare machines over the network, until Ctrl-C
@@ -56,7 +59,7 @@ pub struct Serve {
     /// Do not answer machines that are not named.
     #[arg(long)]
     strict: bool,
-    /// Give this machine its spec once more; may be repeated.
+    /// Give this machine its spec once more, and let it format a blank disk if its data disk is gone; may be repeated.
     #[arg(long, value_name = "MAC")]
     again: Vec<MacAddress>,
     /// Give specs as often as they are asked for: for machines without disks, where everybody on the network may have their keys.
@@ -87,12 +90,13 @@ struct Site {
 async fn serve(app: &App, args: Serve) -> Result<Exit> {
     let (events, told) = mpsc::unbounded_channel();
     let events = Events::to(events);
-    let site = site(app, &args, &events).await?;
+    cmdline::check(&args.cmdline)?;
+    let source = source(app, &args)?;
     let state = app.host.own.join("metal");
     stead_files::private_dir(&state).context("cannot make the state directory")?;
-    let name = match &site.cluster {
-        Some(cluster) => cluster.name().to_string(),
-        None => {
+    let name = match &source {
+        Source::File(spec) => spec.name.to_string(),
+        Source::Folder(_) => {
             let folder =
                 app.context.absolute(&args.what).canonicalize().context("cannot resolve the folder")?;
             format!("folder.{}", stead_image::digest::of_bytes(folder.as_os_str().as_encoded_bytes()).short())
@@ -103,8 +107,14 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
     let _alone = alone
         .context("cannot lock the state directory")?
         .ok_or_else(|| Error::failed("another `stead serve` has these machines"))?;
+    let site = site(app, &args, source, &events).await?;
+    let mut again = args.again;
+    if site.cluster.as_ref().is_some_and(BareCluster::is_new) {
+        // Records of an earlier cluster with this name do not apply.
+        again.extend(site.machines.iter().map(|machine| machine.mac));
+    }
     let given = state.join(format!("{name}.given.json"));
-    let book = Book::open(site.machines, &given, &args.again, args.every_time)?;
+    let book = Book::open(site.machines, &given, &again, args.every_time)?;
     let count = book.machines().count();
     let book = Arc::new(Mutex::new(book));
     let image = bare::image(&app.host, site.image, site.overlays).await?;
@@ -116,6 +126,12 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
         proxy_dhcp: args.proxy_dhcp,
     };
     let server = Server::bind(settings, &image, Arc::clone(&book), tell(app, args.json)).await?;
+    // Nothing was stored so far, so a failed start leaves a running rack's files as they were.
+    book.lock().unwrap_or_else(PoisonError::into_inner).commit()?;
+    if let Some(cluster) = &site.cluster {
+        cluster.save()?;
+        cluster.warnings().into_iter().for_each(|warning| events.warning(warning));
+    }
     let size = image.files.iter().filter_map(|(_, path)| path.metadata().ok()).map(|about| about.len()).sum();
     app.output.note(format_args!(
         "stead: {count} machine{} may boot {} ({}) from http://{}:{}/boot.ipxe",
@@ -147,24 +163,49 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
     Ok(Exit::SUCCESS)
 }
 
-async fn site(app: &App, args: &Serve, events: &Events) -> Result<Site> {
-    let path = app.context.absolute(&args.what);
-    if path.is_dir() {
-        let image = args.image.clone().ok_or_else(|| {
+/// What the command's argument names.
+enum Source {
+    /// A directory of node specs, with the image for them.
+    Folder(ImageName),
+    File(Box<ClusterSpec>),
+}
+
+fn source(app: &App, args: &Serve) -> Result<Source> {
+    if app.context.absolute(&args.what).is_dir() {
+        return args.image.clone().map(Source::Folder).ok_or_else(|| {
             Error::bad_input_hint("a folder of node specs does not name an image", "name one with --image")
-        })?;
-        let machines = book::read_folder(&path)?;
-        return Ok(Site { machines, image, overlays: Vec::new(), cluster: None });
+        });
     }
     if args.image.is_some() {
         return Err(Error::bad_input("--image is for folders: a cluster file names its image"));
     }
     let (name, text) = super::read_text(app, &args.what)?;
-    let spec = ClusterSpec::from_yaml(&name, &text)?;
+    Ok(Source::File(check::cluster_from_yaml(&name, &text)?.into()))
+}
+
+async fn site(app: &App, args: &Serve, source: Source, events: &Events) -> Result<Site> {
+    let path = app.context.absolute(&args.what);
+    let spec = match source {
+        Source::File(spec) => *spec,
+        Source::Folder(image) => {
+            return Ok(Site {
+                machines: book::read_folder(&path)?,
+                image,
+                overlays: Vec::new(),
+                cluster: None,
+            });
+        }
+    };
     let base_dir = path.parent().unwrap_or(Path::new("/")).to_owned();
     let cluster = BareCluster::prepare(&app.host, UpRequest { spec, base_dir }, events).await?;
-    let machine =
-        |node: &BareNode| Ok(Machine { mac: node.mac, node: node.spec.name.to_string(), spec: node.text()? });
+    let machine = |node: &BareNode| {
+        Ok(Machine {
+            mac: node.mac,
+            node: node.spec.name.to_string(),
+            spec: node.text()?,
+            arguments: node.arguments.clone(),
+        })
+    };
     Ok(Site {
         machines: cluster.nodes().iter().map(machine).collect::<Result<_, ClusterError>>()?,
         image: cluster.image().clone(),

@@ -6,7 +6,10 @@ use std::{
     fs::{self, File},
     io::{BufRead, BufReader, Read, Write},
     net::{Ipv4Addr, TcpStream},
-    os::unix::fs::{FileExt, MetadataExt},
+    os::unix::{
+        fs::{FileExt, MetadataExt},
+        net::UnixStream,
+    },
     path::{Path, PathBuf},
     process::{Child, ChildStderr, Command, Stdio},
 };
@@ -22,7 +25,8 @@ const QEMU: &str = "qemu-system-x86_64";
 const UEFI: &str = "/usr/share/ovmf/OVMF.fd";
 /// For the kernel: where it prints, and what makes emulation faster. Not `tsc=reliable`: a busy host misleads the kernel about the speed of
 /// its clock, which it has to notice.
-const WORDS: &str = "console=ttyS0 quiet no_timer_check mitigations=off nokaslr cryptomgr.notests";
+const WORDS: &str =
+    "console=ttyS0 quiet no_timer_check mitigations=off nokaslr cryptomgr.notests stead.disk_wait=10";
 
 /// A bare machine. A reboot ends it.
 struct Machine {
@@ -260,6 +264,181 @@ fn a_machine_gets_image_and_spec_over_the_network() {
     let of_it = events.iter().filter(|event| event["mac"] == "52:54:00:00:00:01");
     let names: Vec<&str> = of_it.map(|event| event["event"].as_str().unwrap()).collect();
     assert_eq!(names, ["booting", "loading", "claimed"], "{events:?}");
+}
+
+#[test]
+fn state_avoids_reserved_disks_and_a_late_data_disk_is_awaited() {
+    let test = "state_avoids_reserved_disks_and_a_late_data_disk_is_awaited";
+    if lacks_time(test) {
+        return;
+    }
+    let Some(w) = World::new(test, &["base"]) else { return };
+    if lacks_programs(test, &[QEMU]) {
+        return;
+    }
+    let specs = w.state.join("specs");
+    fs::create_dir(&specs).unwrap();
+    let spec = r#"{"schema":1,"cluster":"c","name":"n1","system":{"disks":[
+        {"name":"data","match":{"serial":"data"},"filesystem":"ext4","label":"stead-data","mount":"/data"}]}}"#;
+    fs::write(specs.join("52-54-00-00-00-01.json"), spec).unwrap();
+    fs::write(specs.join("52-54-00-00-00-01.cmdline"), "stead.disk=storage:POOL\n").unwrap();
+    let serve = |wait_s: u32| {
+        let words = format!("{WORDS} stead.disk_wait={wait_s}");
+        let folder = specs.to_str().unwrap();
+        let serve = [
+            "serve",
+            folder,
+            "--image",
+            "base",
+            "--listen",
+            "127.0.0.1:0",
+            "--every-time",
+            "--cmdline",
+            &words,
+        ];
+        Server::start(&w, w.command(&serve))
+    };
+    let path = |serial: &str| w.state.join(format!("{serial}.raw"));
+    let serials = ["POOL", "STATE", "SPARE"];
+    for serial in serials {
+        File::create(path(serial)).unwrap().set_len(1 << 30).unwrap();
+    }
+    let device = |serial: &str| format!("virtio-blk-pci,drive={serial},serial={serial}");
+    let monitor = w.state.join("monitor");
+    let boot = |server: &Server, attached: &[&str]| {
+        let network = format!("user,id=n,bootfile=http://10.0.2.2:{}/boot.ipxe", server.port);
+        let mut qemu = command(QEMU, &["-boot", "n", "-netdev", &network]);
+        qemu.args(["-device", "virtio-net-pci,netdev=n,mac=52:54:00:00:00:01"]);
+        qemu.args(["-monitor", &format!("unix:{},server,nowait", monitor.display())]);
+        for serial in serials {
+            qemu.args(["-drive", &format!("file={},if=none,id={serial},format=raw", path(serial).display())]);
+        }
+        for serial in attached {
+            qemu.args(["-device", &device(serial)]);
+        }
+        Machine::boot(&w, "disks", qemu, &[])
+    };
+    let written = || serials.map(|serial| fs::metadata(path(serial)).unwrap().blocks() > 0);
+
+    let server = serve(10);
+    boot(&server, &["POOL", "STATE"]).says("] running");
+    assert_eq!(written(), [false, true, false]);
+
+    let machine = boot(&server, &["POOL", "SPARE"]);
+    machine.says("data disk is missing");
+    machine.says("] running");
+    drop((machine, server));
+
+    let server = serve(600);
+    let machine = boot(&server, &["POOL", "SPARE"]);
+    machine.says("s for the data disk");
+    let mut monitor = UnixStream::connect(&monitor).unwrap();
+    writeln!(monitor, "device_add {}", device("STATE")).unwrap();
+    machine.says("disk data found");
+    assert_eq!(written(), [false, true, false]);
+}
+
+const RACK: &str = "image: base\nengine: none\nnodes: [{name: one, mac: '52:54:00:00:00:01'}]\n";
+
+#[test]
+fn a_refused_server_changes_nothing() {
+    let Some(w) = World::new("a_refused_server_changes_nothing", &["base"]) else { return };
+    let rack = |more: &str| w.file("t-refused", &format!("name: t-refused\n{RACK}{more}"));
+    let serve =
+        |file: &str, more: &[&str]| w.stead(&[&["serve", file, "--listen", "127.0.0.1:0"], more].concat());
+    for (more, options, says) in [
+        ("machine: {cpus: 2}", &[][..], "machine.cpus: is not supported on bare metal"),
+        ("", &["--cmdline", "quiet\nshell"], "kernel arguments"),
+        ("", &["--cmdline", "ip=${ip}"], "iPXE would interpret"),
+        ("", &["--tftp", "--proxy-dhcp", ""], "is not an interface name"),
+        ("", &["--again", "52:54:00:00:00:09"], "is not the address of a machine"),
+    ] {
+        let refused = serve(&rack(more), options);
+        assert!(refused.code == 2 && refused.stderr.contains(says), "{refused:?}");
+        assert!(!w.state.join("metal/clusters/t-refused").exists());
+    }
+
+    let file = rack("machine: {kernel_arguments: [quiet], disks: [{name: WD-1, size: 1GiB}]}");
+    let server =
+        Server::start(&w, w.command(&["serve", &file, "--listen", "127.0.0.1:0", "--cmdline", "last"]));
+    let arguments = "stead.disk=other:WD-1:1073741824 quiet last\n";
+    let script = server.get("/machine/52-54-00-00-00-01");
+    assert!(script.contains(&format!("stead.state=new {arguments}")), "{script}");
+    let spec = w.state.join("metal/clusters/t-refused/nodes/one/spec/node.json");
+    let before = fs::read(&spec).unwrap();
+    let second = serve(&rack("networks: [{name: lan, ipv4: 10.98.0.0/24}]"), &[]);
+    assert!(second.stderr.contains("another `stead serve`"), "{second:?}");
+    assert!(fs::read(&spec).unwrap() == before, "the second server replaced the node's spec");
+
+    // Boot media get the same arguments, from the file beside the spec.
+    let pxe = w.state.join("pxe");
+    let image =
+        ["image", "pxe", "base", "-o", pxe.to_str().unwrap(), "--spec", spec.to_str().unwrap(), "--cmdline"];
+    assert_eq!(w.stead(&[&image[..], &["a || shell"]].concat()).code, 2);
+    w.ok(&[&image[..], &["last"]].concat());
+    assert!(fs::read_to_string(pxe.join("boot.ipxe")).unwrap().contains(arguments));
+}
+
+/// The namespace's gateway does not exist. The kernel adds a neighbour entry for it with the first packet to be routed.
+#[test]
+fn nodes_are_not_dialled_through_the_default_route() {
+    let test = "nodes_are_not_dialled_through_the_default_route";
+    let Some(w) = World::new(test, &["base"]) else { return };
+    if lacks_programs(test, &["ip"]) {
+        return;
+    }
+    ip("netns add t-route");
+    let host = Host("t-route");
+    for words in [
+        "link set lo up",
+        "link add a type veth peer name b",
+        "link set a up",
+        "link set b up",
+        "addr add 10.99.0.1/24 dev a",
+        "route add default via 10.99.0.254",
+    ] {
+        ip(&format!("-n {} {words}", host.0));
+    }
+    let dials = |arguments: &[&str], routed: &str| {
+        ip(&format!("-n {} link set a arp off", host.0));
+        ip(&format!("-n {} link set a arp on", host.0));
+        let mut stead = stead_within(&w, host.0, arguments);
+        let failed = said(stead.env("STEAD_ROUTED_NETWORKS", routed).output().unwrap());
+        assert_ne!(failed.code, 0, "{failed:?}");
+        let dialled = run("ip", &["-n", host.0, "neigh"]).contains("10.99.0.254");
+        assert_eq!(failed.stderr.contains("STEAD_ROUTED_NETWORKS=10.98.0.0/24"), !dialled, "{failed:?}");
+        dialled
+    };
+    let file =
+        w.file("t-route", &format!("name: t-route\n{RACK}networks: [{{name: lan, ipv4: 10.98.0.0/24}}]\n"));
+    drop(Server::start(&w, stead_within(&w, host.0, &["serve", &file, "--listen", "127.0.0.1:0"])));
+    let exec = ["exec", "-T", "t-route", "one", "--", "true"];
+    for arguments in [&exec[..], &["logs", "t-route", "one"], &["reboot", "t-route", "one"]] {
+        assert!(!dials(arguments, ""), "{arguments:?}");
+    }
+    assert!(dials(&exec, "10.98.0.0/24"));
+
+    // A remote whose first address the user named, and whose second address the cluster listed.
+    let operator = fs::read(w.state.join("metal/clusters/t-route/pki/operator.json")).unwrap();
+    let operator: Value = serde_json::from_slice(&operator).unwrap();
+    fs::create_dir_all(w.state.join("fleet/remotes")).unwrap();
+    let remote = |first: &str| {
+        let remote = serde_json::json!({
+            "addresses": [first, "10.98.0.3:8443"],
+            "fingerprint": "ab".repeat(32),
+            "certificate_pem": operator["certificate_pem"],
+            "key_pem": operator["key_pem"],
+        });
+        fs::write(w.state.join("fleet/remotes/lab.json"), remote.to_string()).unwrap();
+    };
+    let plan = ["fleet", "plan", "--remote", "lab"];
+    remote("127.0.0.1:8443");
+    assert!(!dials(&plan, ""));
+    remote("10.98.0.2:8443");
+    assert!(dials(&plan, ""), "a routed cluster keeps its failover");
+
+    ip(&format!("-n {} route add 10.98.0.0/24 via 10.99.0.254", host.0));
+    assert!(dials(&exec, ""));
 }
 
 /// A network of its own, with a DHCP server that sends machines to `stead serve`.

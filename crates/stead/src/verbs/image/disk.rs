@@ -8,11 +8,14 @@ use crate::{
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
 use stead_image::metal::{self, Bare, disk};
-use stead_model::{Bytes, ImageName, metal::Part};
+use stead_model::{
+    Bytes, ImageName,
+    metal::{Part, cmdline},
+};
 
 /// Write an image as the disk of a bare machine, for BIOS and UEFI.
 ///
-/// Copy it to a disk with `dd bs=4M conv=fsync of=/dev/…`, or give it to a virtual machine. At its first boot the node takes the room that
+/// Copy it to a disk with `dd bs=4M conv=fsync of=/dev/…`, which overwrites that disk, or give it to a virtual machine. At its first boot the node takes the room that
 /// is left for its data, if that room is blank. Later images go to the disk by `stead reboot --image`.
 #[derive(Debug, Args)]
 pub struct Disk {
@@ -37,12 +40,13 @@ pub struct Common {
     /// The new file or folder; nothing is overwritten [default: named after the image]
     #[arg(short, long, value_name = "PATH", value_hint = ValueHint::AnyPath)]
     output: Option<PathBuf>,
-    /// The node's spec, as `node.json`. It has keys: whoever reads what is written has them.
+    /// The node's spec, as `node.json`. It has keys: whoever reads what is written has them. Kernel arguments in `node.cmdline`
+    /// beside it are added.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     spec: Option<PathBuf>,
     /// Arguments for the kernel, such as its console.
     #[arg(long, value_name = "WORDS", default_value = metal::CONSOLES, allow_hyphen_values = true)]
-    pub cmdline: String,
+    cmdline: String,
 }
 
 impl Common {
@@ -65,6 +69,15 @@ impl Common {
         Ok(Some(tar))
     }
 
+    /// The kernel arguments: those beside the spec, then `--cmdline`.
+    pub fn arguments(&self, app: &App) -> Result<String> {
+        let own =
+            self.spec.as_ref().map(|path| metal::spec_arguments(&app.context.absolute(path))).transpose()?;
+        let arguments = metal::join_arguments(&[&own.unwrap_or_default(), &self.cmdline]);
+        cmdline::check(&arguments)?;
+        Ok(arguments)
+    }
+
     /// The image.
     pub fn image(&self, app: &App) -> Result<Bare> {
         Ok(Bare::of(&app.host.store()?, &self.name, &[])?)
@@ -82,7 +95,7 @@ impl Run for Disk {
         let (typed, to) = self.common.output(app, ".raw");
         let options = disk::Options {
             spec: self.common.spec(app)?,
-            arguments: self.common.cmdline.clone(),
+            arguments: self.common.arguments(app)?,
             slot: self.slot_size,
             secure_boot: self.secure_boot,
         };

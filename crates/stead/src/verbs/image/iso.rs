@@ -25,7 +25,7 @@ impl Run for Iso {
         let (typed, to) = self.common.output(app, ".iso");
         let options = iso::Options {
             spec: self.common.spec(app)?,
-            arguments: self.common.cmdline.clone(),
+            arguments: self.common.arguments(app)?,
             secure_boot: self.secure_boot,
         };
         iso::write(&app.host.store()?, &self.common.image(app)?, &options, &to)?;

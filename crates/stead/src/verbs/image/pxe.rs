@@ -21,7 +21,7 @@ pub struct Pxe {
 impl Run for Pxe {
     fn run(self, app: &App) -> Result<Exit> {
         let (typed, to) = self.common.output(app, ".pxe");
-        let options = pxe::Options { spec: self.common.spec(app)?, arguments: self.common.cmdline.clone() };
+        let options = pxe::Options { spec: self.common.spec(app)?, arguments: self.common.arguments(app)? };
         pxe::write(&self.common.image(app)?, &options, &to)?;
         app.output.print(format!("{}/boot.ipxe\n", typed.display()))?;
         if options.spec.is_none() {
