@@ -46,7 +46,7 @@ pub(crate) fn layout(host: &Host, cluster: &ClusterName) -> Layout {
 ///
 /// # Errors
 /// Its record is damaged.
-pub(crate) fn is_one(host: &Host, cluster: &ClusterName) -> Result<bool, ClusterError> {
+pub fn is_one(host: &Host, cluster: &ClusterName) -> Result<bool, ClusterError> {
     Ok(Record::load(&host.layout(cluster))?.is_none() && Record::load(&layout(host, cluster))?.is_some())
 }
 
@@ -111,7 +111,7 @@ struct Kept {
 
 impl BareCluster {
     /// Prepares a cluster file's nodes: certificates and specs. The file must have passed
-    /// [`stead_model::metal::check::cluster_from_yaml`]. The cluster's files stay unchanged until [`Self::save`].
+    /// [`stead_model::metal::check::cluster`]. The cluster's files stay unchanged until [`Self::save`].
     ///
     /// # Errors
     /// Another cluster has the name, or the image does not fit.

@@ -261,10 +261,8 @@ pub fn read_folder(folder: &Path) -> Result<Vec<Machine>, ServeError> {
                 path.display()
             ))
         })?;
-        if fs::metadata(&path).map_err(failed(&path))?.len() > MAX_TEXT_BYTES as u64 {
-            return Err(ServeError::Input(format!("{} is too long for a node spec", path.display())));
-        }
-        let spec = fs::read_to_string(&path).map_err(failed(&path))?;
+        let spec = stead_files::input::read_text(&path, MAX_TEXT_BYTES as u64)
+            .map_err(|e| ServeError::Input(format!("{}: {e}", path.display())))?;
         let node = check::spec_from_json(&path.display().to_string(), &spec)
             .map_err(|e| ServeError::Input(e.to_string()))?
             .name

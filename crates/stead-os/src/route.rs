@@ -210,13 +210,13 @@ mod tests {
             let unrouted = check("10.9.0.2".parse().unwrap(), &[]);
             assert!(matches!(unrouted, Err(RouteError::NoRoute(_))), "{unrouted:?}");
             for words in [
-                "link add a type veth peer name b",
-                "link set a up",
-                "link set b up",
-                "addr add 10.1.0.1/24 dev a",
-                "addr add fd01::1/64 dev a nodad",
+                "link add va type veth peer name vb",
+                "link set va up",
+                "link set vb up",
+                "addr add 10.1.0.1/24 dev va",
+                "addr add fd01::1/64 dev va nodad",
                 "route add default via 10.1.0.254",
-                "route add 128.0.0.0/1 dev a",
+                "route add 128.0.0.0/1 dev va",
                 "route add 10.2.0.0/16 via 10.1.0.254",
                 "route add blackhole 10.3.0.0/16",
                 "route add default via fd01::fe",

@@ -183,9 +183,8 @@ const MAX_FILE_BYTES: u64 = stead_model::text::MAX_TEXT_BYTES as u64;
 /// The file cannot be read, or is not a node spec.
 pub fn spec_tar(path: &Path) -> Result<(NodeSpec, Vec<u8>)> {
     let shown = path.display().to_string();
-    let mut text = String::new();
-    let file = File::open(path).map_err(|e| ImageError::input(&shown, format!("cannot be read: {e}")))?;
-    file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).at("read", path)?;
+    let text = stead_files::input::read_text(path, MAX_FILE_BYTES)
+        .map_err(|e| ImageError::input(&shown, format!("cannot be read: {e}")))?;
     let spec =
         check::spec_from_json(&shown, &text).map_err(|e| ImageError::input("node spec", e.to_string()))?;
     Ok((spec, tar_of("node.json", &text)))

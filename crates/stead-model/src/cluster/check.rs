@@ -49,6 +49,7 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), Fault> {
     machines(spec)?;
     hardware_addresses(&spec.nodes)?;
     roles(spec)?;
+    host_on_first_network(spec)?;
     networks(&spec.networks)?;
     carried(spec)?;
     addresses(spec)?;
@@ -305,15 +306,22 @@ fn hardware_addresses(nodes: &Nodes) -> Result<(), Fault> {
     Ok(())
 }
 
+/// On bare metal the host's addresses are not Stead's to set, and `host: 0` only means that the nodes get no name server.
+fn host_on_first_network(spec: &ClusterSpec) -> Result<(), Fault> {
+    let is_bare_metal =
+        matches!(&spec.nodes, Nodes::List(nodes) if nodes.iter().all(|node| node.mac.is_some()));
+    if spec.networks.first().is_some_and(|first| first.host == Some(0) && (first.nat || !is_bare_metal)) {
+        let why = "the first network needs an address for this host, because agents are reached on it: remove `host: 0`";
+        return Err(("networks[0].host".to_owned(), why.to_owned()));
+    }
+    Ok(())
+}
+
 fn networks(networks: &[Network]) -> Result<(), Fault> {
     let mut prefixes: Vec<(IpNet, &str)> = Vec::new();
     for (i, network) in networks.iter().enumerate() {
         let name = network.name.as_str();
         let fail = |key: &str, why: String| Err((format!("networks[{i}].{key}"), why));
-        if i == 0 && network.host == Some(0) {
-            let why = "the first network needs an address for this host, because agents are reached on it: remove `host: 0`";
-            return fail("host", why.to_owned());
-        }
         if TAKEN_LINKS.contains(&name) {
             return fail("name", format!("{name:?} is a name that the kernel uses itself"));
         }

@@ -8,8 +8,8 @@ use crate::{
 };
 use serde::{Deserialize, de::IgnoredAny};
 
-/// A key's path and what is wrong with it.
-type Invalid = (String, String);
+/// Most keys that are reported at once: finding the line of each one parses the file again.
+const MAX_REPORTED: usize = 10;
 
 /// Keys whose presence [`ClusterSpec::from_yaml`] does not preserve.
 #[derive(Deserialize)]
@@ -25,77 +25,67 @@ struct WrittenNetwork {
     dhcp: Option<bool>,
 }
 
-/// Parses a cluster file, and refuses the keys that can have no effect on bare metal.
+/// Checks that bare-metal machines can boot a cluster file. `spec` is the parsed `yaml`. Returns the keys that have no effect there.
 ///
 /// # Errors
 /// [`SpecError`] with file, line and key.
-pub fn cluster_from_yaml(file: &str, yaml: &str) -> Result<ClusterSpec, SpecError> {
-    let spec = ClusterSpec::from_yaml(file, yaml)?;
-    let written: Written = text::from_yaml(file, yaml)?;
-    cluster(&spec, &written).map_err(|(key, why)| SpecError::about(file, yaml, &key, why))?;
-    Ok(spec)
-}
-
-fn unsupported(is_set: bool, key: &str, why: &str) -> Result<(), Invalid> {
-    match is_set {
-        true => Err((key.to_owned(), format!("is not supported on bare metal ({why}): remove it"))),
-        false => Ok(()),
-    }
-}
-
-fn cluster(spec: &ClusterSpec, written: &Written) -> Result<(), Invalid> {
+pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Vec<SpecError>, SpecError> {
     const MAC: &str = "a bare-metal node needs the `mac` of the interface that it boots from";
+    let error = |key: &str, why: String| SpecError::about(file, yaml, key, why);
     let Nodes::List(nodes) = &spec.nodes else {
-        return Err(("nodes".to_owned(), format!("must be a list: {MAC}")));
+        return Err(error("nodes", format!("must be a list: {MAC}")));
     };
-    machine("machine", &spec.machine)?;
-    for (name, role) in &spec.roles {
-        machine(&format!("roles.{name}.machine"), &role.machine)?;
-        unsupported(role.image.is_some(), &format!("roles.{name}.image"), "all nodes boot the same image")?;
-        unsupported(
-            role.first.is_some(),
-            &format!("roles.{name}.first"),
-            "nodes are numbered in list order",
-        )?;
+    if let Some((name, _)) = spec.roles.iter().find(|(_, role)| role.image.is_some()) {
+        return Err(error(
+            &format!("roles.{name}.image"),
+            "all bare-metal nodes boot the same image".to_owned(),
+        ));
     }
-    for ((i, node), resolved) in nodes.iter().enumerate().zip(spec.resolve()) {
-        if node.mac.is_none() {
-            return Err((format!("nodes[{i}]"), format!("node {} has no `mac`: {MAC}", node.name)));
+    let mut machines = vec![("machine".to_owned(), &spec.machine)];
+    machines.extend(spec.roles.iter().map(|(name, role)| (format!("roles.{name}.machine"), &role.machine)));
+    machines.extend(nodes.iter().enumerate().map(|(i, node)| (format!("nodes[{i}].machine"), &node.machine)));
+    for (path, machine) in &machines {
+        let arguments = machine.kernel_arguments.as_deref().unwrap_or_default().join(" ");
+        cmdline::check(&arguments).map_err(|e| error(&format!("{path}.kernel_arguments"), e.to_string()))?;
+    }
+    if let Some((i, node)) = nodes.iter().enumerate().find(|(_, node)| node.mac.is_none()) {
+        return Err(error(&format!("nodes[{i}]"), format!("node {} has no `mac`: {MAC}", node.name)));
+    }
+    let keys = unsupported(spec, &machines, &text::from_yaml(file, yaml)?).into_iter().take(MAX_REPORTED);
+    Ok(keys
+        .map(|(key, why)| error(&key, format!("is not supported on bare metal ({why}): remove it")))
+        .collect())
+}
+
+/// The paths of the keys without effect, each with the reason.
+fn unsupported(
+    spec: &ClusterSpec,
+    machines: &[(String, &MachineDefaults)],
+    written: &Written,
+) -> Vec<(String, &'static str)> {
+    let mut found = Vec::new();
+    let mut when = |is_set: bool, key: &str, why| found.extend(is_set.then(|| (key.to_owned(), why)));
+    for (path, machine) in machines {
+        for (key, is_set) in [
+            ("backend", machine.backend.is_some_and(|backend| backend != BackendChoice::Auto)),
+            ("cpus", machine.cpus.is_some()),
+            ("memory", machine.memory.is_some()),
+            ("fork", machine.fork == Some(true)),
+        ] {
+            when(is_set, &format!("{path}.{key}"), "Stead does not create the machine");
         }
-        machine(&format!("nodes[{i}].machine"), &node.machine)?;
-        cmdline::check(&cmdline::of_node(&resolved)).map_err(|e| (format!("nodes[{i}]"), e.to_string()))?;
     }
-    unsupported(!spec.publish.is_empty(), "publish", "connect to the nodes directly")?;
-    unsupported(spec.publish_registry().is_some(), "kubernetes.registry", "its port cannot be published")?;
-    unsupported(!spec.faults.is_empty(), "faults", "Stead does not control the links")?;
-    unsupported(!written.links.is_empty(), "links", "Stead does not control the links")?;
-    for (i, network) in spec.networks.iter().enumerate().skip(1) {
+    when(!spec.publish.is_empty(), "publish", "connect to the nodes directly");
+    when(spec.publish_registry().is_some(), "kubernetes.registry", "its port cannot be published");
+    when(!spec.faults.is_empty(), "faults", "Stead does not control the links");
+    when(!written.links.is_empty(), "links", "Stead does not control the links");
+    for (i, (network, as_written)) in spec.networks.iter().zip(&written.networks).enumerate() {
         let why =
             "only the first network's MAC address can be named; further networks need `over` and `vlan`";
-        unsupported(network.over.is_empty(), &format!("networks[{i}]"), why)?;
-        unsupported(
-            network.host.is_some_and(|host| host != 0),
-            &format!("networks[{i}].host"),
-            "a VLAN has no gateway",
-        )?;
+        when(i > 0 && network.over.is_empty(), &format!("networks[{i}]"), why);
+        when(as_written.dhcp == Some(true), &format!("networks[{i}].dhcp"), "Stead leases no addresses");
     }
-    for (i, network) in written.networks.iter().enumerate() {
-        unsupported(network.dhcp == Some(true), &format!("networks[{i}].dhcp"), "Stead leases no addresses")?;
-    }
-    Ok(())
-}
-
-fn machine(path: &str, machine: &MachineDefaults) -> Result<(), Invalid> {
-    for (key, is_set) in [
-        ("backend", machine.backend.is_some_and(|backend| backend != BackendChoice::Auto)),
-        ("cpus", machine.cpus.is_some()),
-        ("memory", machine.memory.is_some()),
-        ("fork", machine.fork == Some(true)),
-    ] {
-        unsupported(is_set, &format!("{path}.{key}"), "Stead does not create the machine")?;
-    }
-    let arguments = machine.kernel_arguments.as_deref().unwrap_or_default().join(" ");
-    cmdline::check(&arguments).map_err(|e| (format!("{path}.kernel_arguments"), e.to_string()))
+    found
 }
 
 /// Whether a name is a single field in /etc/hosts and resolv.conf.
@@ -129,15 +119,19 @@ mod tests {
     const RACK: &str = "name: rack\nimage: x\nnodes:\n- {name: a, mac: '52:54:00:00:00:01'}\n- {name: b, mac: '52:54:00:00:00:02'}\n";
     const LAN: &str = "networks:\n- {name: lan, ipv4: 10.0.0.0/24}\n";
 
+    fn first_problem(yaml: &str) -> Option<SpecError> {
+        let checked = cluster("c.yaml", yaml, &ClusterSpec::from_yaml("c.yaml", yaml).unwrap());
+        checked.map_or_else(Some, |unsupported| unsupported.into_iter().next())
+    }
+
     #[test]
-    fn keys_without_effect_on_bare_metal_are_refused() {
+    fn keys_without_effect_on_bare_metal_are_named() {
         for (more, line, key) in [
             ("machine: {cpus: 2}", 6, "machine.cpus"),
             ("machine: {memory: 1GiB}", 6, "machine.memory"),
             ("machine: {backend: qemu}", 6, "machine.backend"),
             ("machine: {kernel_arguments: ['a=${ip}']}", 6, "machine.kernel_arguments"),
             ("roles: {web: {machine: {fork: true}}}", 6, "roles.web.machine.fork"),
-            ("roles: {web: {first: 40}}", 6, "roles.web.first"),
             ("- {name: c}", 6, "nodes[2]"),
             ("publish: ['127.0.0.1:80:a:80']", 6, "publish"),
             ("faults: [{link: 'a:lan', down: true}]", 6, "faults"),
@@ -145,13 +139,17 @@ mod tests {
             ("networks: [{name: lan, ipv4: 10.0.0.0/24, dhcp: true}]", 6, "networks[0].dhcp"),
             (&format!("{LAN}- {{name: two, ipv4: 10.1.0.0/24}}"), 8, "networks[1]"),
         ] {
-            let error = cluster_from_yaml("c.yaml", &format!("{RACK}{more}\n")).unwrap_err();
+            let error = first_problem(&format!("{RACK}{more}\n")).unwrap();
             assert_eq!((error.line, error.key.as_deref()), (Some(line), Some(key)), "{error}");
         }
         let vlan = format!(
             "{RACK}{LAN}- {{name: two, ipv4: 10.1.0.0/24, over: lan, vlan: 5}}\nmachine: {{kernel_arguments: [quiet]}}\n"
         );
-        cluster_from_yaml("c.yaml", &vlan).unwrap();
+        assert_eq!(first_problem(&vlan), None);
+        assert_eq!(
+            first_problem(&format!("{RACK}networks: [{{name: lan, ipv4: 10.0.0.0/24, host: 0}}]")),
+            None
+        );
     }
 
     #[test]

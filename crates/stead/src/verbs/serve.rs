@@ -180,7 +180,15 @@ fn source(app: &App, args: &Serve) -> Result<Source> {
         return Err(Error::bad_input("--image is for folders: a cluster file names its image"));
     }
     let (name, text) = super::read_text(app, &args.what)?;
-    Ok(Source::File(check::cluster_from_yaml(&name, &text)?.into()))
+    let spec = crate::input::cluster_file(app, &name, &text)?;
+    for unsupported in check::cluster(&name, &text, &spec)? {
+        // Earlier releases accepted these keys, and the machines of an existing rack need their server to boot.
+        if !bare::is_one(&app.host, &spec.name)? {
+            return Err(unsupported.into());
+        }
+        app.output.note(format_args!("warning: {unsupported}"));
+    }
+    Ok(Source::File(spec.into()))
 }
 
 async fn site(app: &App, args: &Serve, source: Source, events: &Events) -> Result<Site> {

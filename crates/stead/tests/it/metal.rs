@@ -370,6 +370,11 @@ fn a_refused_server_changes_nothing() {
     assert!(second.stderr.contains("another `stead serve`"), "{second:?}");
     assert!(fs::read(&spec).unwrap() == before, "the second server replaced the node's spec");
 
+    // A rack that is already served keeps booting with a key that has no effect.
+    drop(server);
+    let file = rack("machine: {cpus: 2, kernel_arguments: [quiet], disks: [{name: WD-1, size: 1GiB}]}");
+    drop(Server::start(&w, w.command(&["serve", &file, "--listen", "127.0.0.1:0"])));
+
     // Boot media get the same arguments, from the file beside the spec.
     let pxe = w.state.join("pxe");
     let image =
@@ -391,17 +396,17 @@ fn nodes_are_not_dialled_through_the_default_route() {
     let host = Host("t-route");
     for words in [
         "link set lo up",
-        "link add a type veth peer name b",
-        "link set a up",
-        "link set b up",
-        "addr add 10.99.0.1/24 dev a",
+        "link add va type veth peer name vb",
+        "link set va up",
+        "link set vb up",
+        "addr add 10.99.0.1/24 dev va",
         "route add default via 10.99.0.254",
     ] {
         ip(&format!("-n {} {words}", host.0));
     }
     let dials = |arguments: &[&str], routed: &str| {
-        ip(&format!("-n {} link set a arp off", host.0));
-        ip(&format!("-n {} link set a arp on", host.0));
+        ip(&format!("-n {} link set va arp off", host.0));
+        ip(&format!("-n {} link set va arp on", host.0));
         let mut stead = stead_within(&w, host.0, arguments);
         let failed = said(stead.env("STEAD_ROUTED_NETWORKS", routed).output().unwrap());
         assert_ne!(failed.code, 0, "{failed:?}");

@@ -6,8 +6,7 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::{
-    fs::File,
-    io::{self, Read},
+    io,
     path::{Path, PathBuf},
     time::SystemTime,
 };
@@ -86,11 +85,7 @@ fn token(app: &App, file: &Path) -> Result<String> {
         app.output.prompt("token: ");
         io::stdin().read_line(&mut text).named_by_user(&what)?;
     } else {
-        let from: Box<dyn Read> = match stdin {
-            true => Box::new(io::stdin().lock()),
-            false => Box::new(File::open(app.context.absolute(file)).named_by_user(&what)?),
-        };
-        from.take(MAX_TOKEN_BYTES).read_to_string(&mut text).named_by_user(&what)?;
+        text = crate::input::read_text_within(app, file, MAX_TOKEN_BYTES)?.1;
     }
     let last = text.lines().map(str::trim).rfind(|l| !l.is_empty());
     Ok(last.ok_or_else(|| Error::bad_input(format!("{what}: it is empty")))?.to_owned())
