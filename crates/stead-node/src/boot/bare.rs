@@ -1,4 +1,4 @@
-//! The first stage on a bare machine: finds the image and the node's spec.
+//! The first stage on a bare-metal machine: finds the image and the node's spec.
 //!
 //! On a virtual machine all of that is on drives with names; here it is on the disk that was booted from, on a CD or a USB stick, or in the
 //! initrd ([`Carrier`]). [`rest::take`] gives the node the room behind the images on its own disk; other machines get their
