@@ -287,31 +287,22 @@ impl BareCluster {
         };
         let mut has_answered = BTreeSet::new();
         loop {
-            let answers = join_all(agents.iter().map(Client::engine)).await;
+            let answers = join_all(agents.iter().map(engine_state)).await;
             let mut states = Vec::with_capacity(answers.len());
             for (agent, answer) in agents.iter().zip(answers) {
                 let node = agent.node();
                 match &answer {
-                    Ok(status) => {
+                    Ok(state) => {
                         has_answered.insert(node.clone());
-                        if status.state == EngineState::Failed {
-                            let why = status.detail.as_deref().unwrap_or("no reason was given");
-                            report(node, format!("the engine of {node} failed: {why}"));
+                        if let Err(problem) = state {
+                            report(node, format!("{node} {problem}"));
                         }
                     }
                     Err(e) if is_not_booted(e) && !has_answered.contains(node) => {}
                     Err(e) if is_not_booted(e) => report(node, format!("{node} no longer answers")),
-                    Err(e) => {
-                        // A node in rescue has no engine, and its status has the reason.
-                        let rescue = match e.is_unreachable() {
-                            true => None,
-                            false => agent.status().await.ok().and_then(|status| status.rescue),
-                        };
-                        let rescue = rescue.map(|why| format!("{node} is in rescue: {why}"));
-                        report(node, rescue.unwrap_or_else(|| crate::error::chain(e)));
-                    }
+                    Err(e) => report(node, crate::error::chain(e)),
                 }
-                states.push(answer.ok().map(|status| status.state));
+                states.push(answer.ok().and_then(Result::ok));
             }
             for (agent, state) in agents.iter().zip(&states) {
                 if state.is_some_and(is_online) && self.record.members.insert(agent.node().clone()) {
@@ -347,6 +338,19 @@ impl BareCluster {
         let token = member.join_token(&request).await?;
         node.join(&JoinRequest { token }).await?;
         Ok(())
+    }
+}
+
+/// The state of a node's engine, or a description of the node's failure.
+async fn engine_state(agent: &Client) -> Result<Result<EngineState, String>, ClientError> {
+    // The status comes first: a query of the engine replaces the record of a failed bootstrap with `Waiting`.
+    let status = agent.status().await?;
+    if let Some(why) = status.rescue {
+        return Ok(Err(format!("is in rescue: {why}")));
+    }
+    match status.engine.filter(|engine| engine.state == EngineState::Failed) {
+        Some(failed) => Ok(Err(format!("cannot start its engine: {}", failed.detail.unwrap_or_default()))),
+        None => Ok(Ok(agent.engine().await?.state)),
     }
 }
 
