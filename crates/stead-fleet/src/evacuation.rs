@@ -6,22 +6,25 @@
 //!
 //! Owns the order of these, and what becomes of the instances that stay ([`Evacuation`], a value). Does not own moves.
 
+mod staying;
+
 use crate::{
     aim::Aim,
     facts::Asking,
     journal::{Journal, JournalError},
     note::{self, Note},
     plan::{self, PlanError, Planned, Sight},
-    rebalance::{self, Clock, Event, RebalanceError, Request, Summary, now_s},
+    rebalance::{self, Clock, Event, Outcome, RebalanceError, Request, Summary, is_busy, now_s},
 };
 use serde::Serialize;
+use staying::Shutdown;
 use std::{collections::BTreeSet, fmt, time::Duration};
 use stead_incus::{
-    Client, Error, Feature,
-    requests::cluster::{EvacuationMode, MemberAction},
+    Client, Error,
+    requests::cluster::MemberAction,
     types::{Member, MemberPut},
 };
-use stead_model::{Failure, FailureKind};
+use stead_model::{Failure, FailureKind, format::FormatError};
 use stead_placement::{
     plan::{Move, Violation},
     snapshot::{Evacuation as Wish, Instance, InstanceId, MemberName},
@@ -58,9 +61,6 @@ pub struct Staying {
     pub fate: Fate,
     /// Why it is not moved.
     pub why: String,
-    /// Whether the engine's own rule leaves it there, too.
-    #[serde(skip)]
-    stays_by_itself: bool,
 }
 
 impl fmt::Display for Staying {
@@ -70,6 +70,12 @@ impl fmt::Display for Staying {
             Fate::Idle => write!(f, "{instance} is stopped and stays: {why}"),
             Fate::StopsAsAsked => {
                 write!(f, "{instance} is stopped until the member is restored: its cluster.evacuate says so")
+            }
+            Fate::Lost if !why.contains("ephemeral") => {
+                write!(
+                    f,
+                    "{instance} runs and cannot be moved: {why}; it is ephemeral, so a stop would delete it"
+                )
             }
             Fate::Stuck | Fate::Lost => write!(f, "{instance} runs and cannot be moved: {why}"),
         }
@@ -100,8 +106,7 @@ impl Evacuation {
                 let about = |v: &Violation| matches!(v, Violation::Misplaced { instance, .. } if *instance == i.workload.id);
                 let refusal = plan.report.refusals.iter().find(|r| about(&r.violation));
                 let why = refusal.map_or_else(|| "no member has room for it".to_owned(), |r| r.why.clone());
-                let stays_by_itself = i.pinned || i.evacuation == Wish::Stop;
-                Staying { instance: i.workload.id.clone(), fate: fate(i), why, stays_by_itself }
+                Staying { instance: i.workload.id.clone(), fate: fate(i), why }
             })
             .collect();
         staying.sort_by(|a, b| a.instance.cmp(&b.instance));
@@ -115,7 +120,6 @@ impl Evacuation {
             instance: InstanceId { project: "default".into(), name: (*name).into() },
             fate: *fate,
             why: "it is tied to its member".into(),
-            stays_by_itself: true,
         });
         Self { member: member.into(), moves: Vec::new(), staying: staying.collect() }
     }
@@ -155,11 +159,46 @@ pub enum EvacuationError {
         stops: bool,
     },
     /// The server would move what stays.
-    #[error("{member} cannot be evacuated: the server would move what stays by its own rule, and cannot be told otherwise: {}", instances.join(", "))]
+    #[error("{member} cannot be evacuated: the server has no evacuation mode, and its own rule does not safely leave these instances in place: {}", instances.join(", "))]
     Unruly {
         /// The member.
         member: MemberName,
         /// Who stays.
+        instances: Vec<String>,
+    },
+    /// The evacuation record of a member is from a newer release, or invalid.
+    #[error("cannot read {} of {member}", note::KEY)]
+    Record {
+        /// The member.
+        member: MemberName,
+        /// The parser's error.
+        #[source]
+        source: FormatError,
+    },
+    /// An instance could not be stopped in the way that its `cluster.evacuate` specifies.
+    #[error("cannot stop {instance} as its cluster.evacuate specifies")]
+    Stop {
+        /// The instance.
+        instance: InstanceId,
+        /// The engine's error.
+        #[source]
+        source: Box<Error>,
+    },
+    /// The engine's evacuation failed. It may have stopped some of the instances that stay.
+    #[error("the server cannot mark {member} as evacuated")]
+    Mark {
+        /// The member.
+        member: MemberName,
+        /// The engine's error.
+        #[source]
+        source: Box<Error>,
+    },
+    /// The engine's restore would stop ephemeral instances in order to move them back.
+    #[error("restoring {member} would stop and so delete these ephemeral instances: {}", instances.join(", "))]
+    RestoreDeletes {
+        /// The member.
+        member: MemberName,
+        /// The names of the instances.
         instances: Vec<String>,
     },
     /// There is no plan.
@@ -190,7 +229,13 @@ impl Failure for EvacuationError {
             Self::Rebalance(source) => source.failure_kind(),
             Self::Journal(source) => source.failure_kind(),
             Self::Ask { source, .. } => source.failure_kind(),
-            Self::Offline(_) | Self::Obstructed { .. } | Self::Unruly { .. } => FailureKind::Failed,
+            Self::Offline(_)
+            | Self::Obstructed { .. }
+            | Self::Unruly { .. }
+            | Self::Stop { .. }
+            | Self::Record { .. }
+            | Self::Mark { .. }
+            | Self::RestoreDeletes { .. } => FailureKind::Failed,
         }
     }
     fn hint(&self) -> Option<String> {
@@ -201,15 +246,20 @@ impl Failure for EvacuationError {
             Self::Obstructed { stops: true, .. } => {
                 Some("make room, or let --stop stop them until the member is restored".into())
             }
-            Self::Obstructed { .. } => {
-                Some("a stop deletes ephemeral instances: delete them yourself if that may be".into())
-            }
-            Self::Unruly { .. } => Some("delete or move them, or set their cluster.evacuate to stop".into()),
+            Self::Obstructed { .. } | Self::RestoreDeletes { .. } => Some(
+                "a stop deletes an ephemeral instance: wait until it ends, or keep it by setting `ephemeral: false` with `incus \
+                 config edit` or `lxc config edit`"
+                    .into(),
+            ),
+            Self::Unruly { .. } => Some("set cluster.evacuate=stop on them, and run this command again".into()),
+            Self::Stop { .. } | Self::Mark { .. } => Some(
+                "fix the cause and run this command again; `stead fleet restore` starts the instances that were stopped".into(),
+            ),
             Self::Plan(source) => source.hint(),
             Self::Rebalance(source) => source.hint(),
             Self::Journal(source) => source.hint(),
             Self::Ask { source, .. } => source.hint(),
-            Self::NoMember(_) => None,
+            Self::NoMember(_) | Self::Record { .. } => None,
         }
     }
 }
@@ -244,6 +294,7 @@ pub async fn planned(
     if listed.status == "Offline" {
         return Err(EvacuationError::Offline(member.clone()));
     }
+    rebalance::check_records(client).await?;
     let server = client.server_info().await.map_err(asking("ask the server for its cluster"))?;
     let learned = Journal::peek(journals, &server.environment.certificate_fingerprint)?.learned(now_s(clock));
     let sight = Sight { asking: Asking { memory: Some(journals), tell: waits }, shell, learned: &learned };
@@ -268,45 +319,87 @@ pub async fn evacuate(
     let aim = Aim::Empty(member.clone());
     let waits = |who| tell(Event::Waits(who));
     let mut report = Report::default();
-    let mut evacuation = planned(request, member, clock, &waits).await?;
+    let mut evacuation = Box::pin(planned(request, member, clock, &waits)).await?;
     for _ in 0..ROUNDS {
-        may_begin(client, &evacuation, stop_stuck).await?;
+        Box::pin(may_begin(client, &evacuation, stop_stuck)).await?;
         let here: BTreeSet<InstanceId> =
             evacuation.moves.iter().filter(|m| m.from == *member).map(|m| m.instance.clone()).collect();
         let members = client.members().await.map_err(asking("ask for the cluster's members"))?;
+        members.iter().try_for_each(check_note)?;
         change(client, member, |now| note::evacuating(now, &here, &members)).await?;
-        let moved = rebalance::rebalance(Request { aim: &aim, ..request }, clock, stop.clone(), tell).await?;
-        let is_whole = moved.summary.is_whole();
+        let moved =
+            Box::pin(rebalance::rebalance(Request { aim: &aim, ..request }, clock, stop.clone(), tell))
+                .await?;
+        let is_moved = |o: &Outcome| matches!(o, Outcome::Moved { .. } | Outcome::AlreadyThere);
+        let mut failed = moved.summary.moves.clone();
+        failed.retain(|(planned, outcome)| planned.from == *member && !is_moved(outcome));
         report.summary.moves.extend(moved.summary.moves);
         report.summary.owed = moved.summary.owed;
-        if !is_whole {
+        if !failed.is_empty() && !stop_stuck {
             return Ok(report);
         }
         // Instances may have been created there by name meanwhile.
-        evacuation = planned(request, member, clock, &waits).await?;
+        evacuation = Box::pin(planned(request, member, clock, &waits)).await?;
+        if !failed.is_empty() {
+            Box::pin(keep_failed(request, &mut evacuation, &failed)).await?;
+            break;
+        }
         if evacuation.moves.is_empty() {
             break;
         }
     }
-    if *stop.borrow() || !evacuation.moves.is_empty() {
+    if *stop.borrow() || evacuation.moves.iter().any(|m| m.from == *member) {
         return Ok(report);
     }
-    may_begin(client, &evacuation, stop_stuck).await?;
-    if listed(client, member).await?.status != "Evacuated" {
-        let action = MemberAction::EvacuateAs(mode(client, &evacuation).await?);
-        mark(client, member, action).await.map_err(asking("have the server mark the member as evacuated"))?;
+    if let Some(shutdown) = Box::pin(may_begin(client, &evacuation, stop_stuck)).await? {
+        Box::pin(shutdown.apply(client, member)).await?;
     }
-    report.staying = evacuation.staying.iter().map(|s| (s.instance.clone(), s.to_string())).collect();
+    let outcome = |s: &Staying| match s.fate {
+        Fate::Stuck => format!("{} is stopped until the member is restored: {}", s.instance, s.why),
+        _ => s.to_string(),
+    };
+    report.staying = evacuation.staying.iter().map(|s| (s.instance.clone(), outcome(s))).collect();
     report.is_done = true;
     Ok(report)
 }
 
-/// Fails if something would be stopped that must not be.
+/// Turns the moves that have failed into instances that stay. An instance is left out if the engine would have to interrupt
+/// an operation on it or a slow shutdown.
+async fn keep_failed(
+    request: Request<'_>,
+    evacuation: &mut Evacuation,
+    failed: &[(Move, Outcome)],
+) -> Result<(), EvacuationError> {
+    let client = request.client;
+    let server = client.server_info().await.map_err(asking("ask the server for its cluster"))?;
+    let past = Journal::peek(request.journals, &server.environment.certificate_fingerprint)?;
+    for (Move { instance, .. }, outcome) in failed {
+        let Outcome::Failed(why) = outcome else { continue };
+        let InstanceId { project, name } = instance;
+        if !evacuation.moves.iter().any(|m| m.instance == *instance)
+            || past.owed.iter().any(|debt| debt.instance == *instance)
+            || is_busy(client, project, name).await.map_err(asking("ask for the running operations"))?
+        {
+            continue;
+        }
+        let now = client.instance(project, name).await.map_err(asking("ask for an instance"))?.value;
+        let fate = match (crate::power::may_run(&now), now.ephemeral) {
+            (false, _) => Fate::Idle,
+            (true, true) => Fate::Lost,
+            (true, false) => Fate::Stuck,
+        };
+        evacuation.moves.retain(|m| m.instance != *instance);
+        evacuation.staying.push(Staying { instance: instance.clone(), fate, why: why.clone() });
+    }
+    Ok(())
+}
+
+/// Fails if something would be stopped that must not be. Returns the last step, unless the member is evacuated already.
 async fn may_begin(
     client: &Client,
     evacuation: &Evacuation,
     stop_stuck: bool,
-) -> Result<(), EvacuationError> {
+) -> Result<Option<Shutdown>, EvacuationError> {
     let member = evacuation.member.clone();
     let obstacles = evacuation.obstacles(stop_stuck);
     if !obstacles.is_empty() {
@@ -316,32 +409,16 @@ async fn may_begin(
             obstacles: obstacles.iter().map(ToString::to_string).collect(),
         });
     }
-    let unruly: Vec<String> =
-        evacuation.staying.iter().filter(|s| !s.stays_by_itself).map(|s| s.instance.to_string()).collect();
-    if unruly.is_empty()
-        || client
-            .has(Feature::EvacuationMode)
-            .await
-            .map_err(asking("ask the server for its API extensions"))?
-        || listed(client, &member).await?.status == "Evacuated"
-    {
-        return Ok(());
+    if listed(client, &member).await?.status == "Evacuated" {
+        return Ok(None);
     }
-    Err(EvacuationError::Unruly { member, instances: unruly })
-}
-
-/// How the server treats what stays: each instance as it says itself if all of them say something, else they are stopped.
-async fn mode(client: &Client, evacuation: &Evacuation) -> Result<Option<EvacuationMode>, EvacuationError> {
-    let obeys =
-        client.has(Feature::EvacuationMode).await.map_err(asking("ask the server for its API extensions"))?;
-    let all_say = evacuation.staying.iter().all(|s| s.fate == Fate::StopsAsAsked);
-    Ok((obeys && !all_say).then_some(EvacuationMode::Stop))
+    Shutdown::plan(client, evacuation).await.map(Some)
 }
 
 /// Has the engine restore a member, and brings home what its evacuation moved away.
 ///
 /// # Errors
-/// [`EvacuationError`]. An instance that cannot return is no error: the report says so, and the next restoration tries again.
+/// [`EvacuationError`]. An instance that cannot start or return is no error: the report says so, and the next restoration tries again.
 pub async fn restore(
     request: Request<'_>,
     member: &MemberName,
@@ -350,18 +427,21 @@ pub async fn restore(
     tell: &dyn Fn(Event),
 ) -> Result<Report, EvacuationError> {
     let client = request.client;
-    if listed(client, member).await?.status == "Evacuated" {
-        mark(client, member, MemberAction::Restore)
-            .await
-            .map_err(asking("have the server restore the member"))?;
+    // A daemon that is killed during an evacuation leaves its member in the status `Evacuating`.
+    if matches!(listed(client, member).await?.status.as_str(), "Evacuated" | "Evacuating") {
+        Box::pin(staying::restore_member(client, member)).await?;
     }
     online(client, member).await?;
+    let not_started = Box::pin(staying::start_noted(client, member)).await?;
     change(client, member, note::reopened).await?;
-    let Some(Note { instances, .. }) = Note::of(&listed(client, member).await?) else {
-        return Ok(Report { is_done: true, ..Report::default() });
-    };
+    let instances = Note::of(&listed(client, member).await?).unwrap_or_default().instances;
+    if instances.is_empty() {
+        let (is_done, summary) = (not_started.is_empty(), Summary { moves: Vec::new(), owed: not_started });
+        return Ok(Report { summary, staying: Vec::new(), is_done });
+    }
     let aim = Aim::Home { member: member.clone(), instances: instances.clone() };
-    let moved = rebalance::rebalance(Request { aim: &aim, ..request }, clock, stop, tell).await?;
+    let mut moved =
+        Box::pin(rebalance::rebalance(Request { aim: &aim, ..request }, clock, stop, tell)).await?;
     let now = client.instances().await.map_err(asking("ask for the cluster's instances"))?;
     let away: BTreeSet<InstanceId> = now
         .iter()
@@ -379,7 +459,9 @@ pub async fn restore(
         .iter()
         .map(|id| (id.clone(), format!("{id} does not return to {member}: {}", why(id))))
         .collect();
-    Ok(Report { summary: moved.summary, staying, is_done: away.is_empty() })
+    let is_done = away.is_empty() && not_started.is_empty();
+    moved.summary.owed.extend(not_started);
+    Ok(Report { summary: moved.summary, staying, is_done })
 }
 
 /// Has the engine evacuate or restore a member. The server goes on with the request of a run that was killed, and refuses this one if
@@ -405,10 +487,15 @@ async fn online(client: &Client, member: &MemberName) -> Result<(), EvacuationEr
 
 async fn listed(client: &Client, member: &MemberName) -> Result<Member, EvacuationError> {
     match client.member(&member.0).await {
-        Ok(member) => Ok(member.value),
+        Ok(member) => check_note(&member.value).map(|()| member.value),
         Err(e) if e.is_not_found() => Err(EvacuationError::NoMember(member.clone())),
         Err(e) => Err(asking("ask for the member")(e)),
     }
+}
+
+fn check_note(member: &Member) -> Result<(), EvacuationError> {
+    let unreadable = |source| EvacuationError::Record { member: member.server_name.as_str().into(), source };
+    Note::read(member).map(drop).map_err(unreadable)
 }
 
 async fn change(

@@ -185,7 +185,11 @@ pub async fn gather(client: &Client, asking: Asking<'_>) -> Result<Facts, FactsE
     let known = memory.as_deref().map(Known::read).unwrap_or_default();
     let until = Instant::now() + PATIENCE;
     loop {
-        let members = by_majority(async || known.probe().await, listed(client, &known, asking)).await??;
+        let members = by_majority(
+            async || crate::remote::probe_members(client, &known).await,
+            listed(client, &known, asking),
+        )
+        .await??;
         let known = Known {
             fingerprint: fingerprint.clone(),
             members: members.iter().map(KnownMember::of).collect(),
@@ -195,13 +199,16 @@ pub async fn gather(client: &Client, asking: Asking<'_>) -> Result<Facts, FactsE
             let _ = known.write(memory);
         }
         // The database may lose its majority after it has listed the members.
-        let facts =
-            by_majority(async || known.probe().await, of_members(client, &server, members, asking)).await??;
+        let facts = by_majority(
+            async || crate::remote::probe_members(client, &known).await,
+            of_members(client, &server, members, asking),
+        )
+        .await??;
         if facts.members.iter().filter(|m| m.answers()).count() * 2 > facts.members.len() {
             return Ok(facts);
         }
         // It may also go on answering for some seconds, with members that are all offline.
-        let found = known.probe().await;
+        let found = crate::remote::probe_members(client, &known).await;
         if found.is_lost() {
             return Err(NoQuorum::from(found).into());
         }

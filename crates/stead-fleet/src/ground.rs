@@ -7,7 +7,9 @@
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use stead_incus::{
-    Client, Error, Feature, Scope, requests,
+    Client, Error, Feature, Scope,
+    mobility::{MoveRules, is_dependent},
+    requests,
     types::{Devices, Instance, Member, Network, Project, StoragePool, Volume},
 };
 use stead_placement::snapshot::{Bar, MemberName, PoolName};
@@ -59,6 +61,8 @@ pub struct Ground {
     pub projects: Vec<Project>,
     /// Members without an interface that a device of some instance is attached to: (member, interface).
     pub without_parent: BTreeSet<(String, String)>,
+    /// Decides which instances can leave their members, and which pools are shared.
+    pub rules: MoveRules,
 }
 
 impl Ground {
@@ -69,8 +73,9 @@ impl Ground {
     pub async fn gather(client: &Client, members: &[&str], instances: &[&Instance]) -> Result<Self, Error> {
         let (pools, projects) = (client.storage_pools().await?, client.projects().await?);
         let networks = networks_of(client, &projects).await?;
+        let rules = MoveRules::gather(client, &pools, &networks).await?;
         let mut volumes = BTreeMap::new();
-        for pool in pools.iter().filter(|p| !p.is_shared()) {
+        for pool in pools.iter().filter(|p| !rules.is_shared(&p.name)) {
             volumes
                 .insert(pool.name.clone(), Volumes::new(client.volumes_of_all(&pool.name, &projects).await?));
         }
@@ -92,12 +97,18 @@ impl Ground {
                 .await?;
             without_parent = found.into_iter().flatten().collect();
         }
-        Ok(Self { pools, volumes, networks, projects, without_parent })
+        Ok(Self { pools, volumes, networks, projects, without_parent, rules })
     }
 
     /// Whether a pool is reached by every member.
     pub fn is_shared(&self, pool: &str) -> bool {
-        self.pools.iter().any(|p| p.name == pool && p.is_shared())
+        self.rules.is_shared(pool)
+    }
+
+    /// Whether an instance's root pool supports the engine's refresh migration (`nearLiveMigrationSupported` in Incus).
+    pub fn supports_refresh(&self, instance: &Instance) -> bool {
+        let pool = instance.root_pool().and_then(|name| self.pools.iter().find(|p| p.name == name));
+        pool.is_some_and(|p| self.is_shared(&p.name) || ["btrfs", "zfs"].contains(&p.driver.as_str()))
     }
 
     /// Why a member, other than its own, may not accept an instance.
@@ -148,12 +159,7 @@ impl Ground {
 
     /// The project that keeps the custom volumes of a project.
     fn volume_project<'a>(&self, project: &'a str) -> &'a str {
-        let own = self
-            .projects
-            .iter()
-            .find(|p| p.name == project)
-            .and_then(|p| p.config.get("features.storage.volumes"))
-            .is_none_or(|v| v == "true");
+        let own = self.projects.iter().any(|p| p.name == project && p.is("features.storage.volumes"));
         if own { project } else { "default" }
     }
 }
@@ -189,12 +195,15 @@ fn base(name: &str) -> &str {
     name.split('/').next().unwrap_or(name)
 }
 
-/// Disks in pools: the pool, and the custom volume's name unless it is the root disk.
+/// Disks in pools: the pool, and the custom volume's name unless it is the root disk. Dependent volumes are left out,
+/// because they move with the instance.
 fn disks(devices: &Devices) -> impl Iterator<Item = (&str, Option<&str>)> {
-    devices.values().filter(|d| d.get("type").is_some_and(|t| t == "disk")).filter_map(|d| {
-        let pool = d.get("pool").map(String::as_str).filter(|p| !p.is_empty())?;
-        Some((pool, d.get("source").map(String::as_str).filter(|s| !s.is_empty())))
-    })
+    devices.values().filter(|d| d.get("type").is_some_and(|t| t == "disk") && !is_dependent(d)).filter_map(
+        |d| {
+            let pool = d.get("pool").map(String::as_str).filter(|p| !p.is_empty())?;
+            Some((pool, d.get("source").map(String::as_str).filter(|s| !s.is_empty())))
+        },
+    )
 }
 
 /// The members' interfaces that devices are attached to by name.
@@ -239,6 +248,7 @@ mod tests {
     const ROOT: &[(&str, &str)] = &[("type", "disk"), ("path", "/"), ("pool", "local")];
 
     fn ground(volumes: Vec<Volume>, project: &[(&str, &str)]) -> Ground {
+        let project = &[project, &[("features.storage.volumes", "Yes")]].concat();
         Ground {
             volumes: BTreeMap::from([("local".into(), Volumes::new(volumes))]),
             projects: vec![Project { name: "p".into(), config: map(project), ..Project::default() }],

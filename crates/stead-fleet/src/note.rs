@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use stead_incus::types::{Member, MemberPut};
+use stead_model::format::{self, Format, FormatError, Stored};
 use stead_placement::snapshot::InstanceId;
 
 /// The member's setting.
@@ -23,12 +24,27 @@ pub struct Note {
     pub scheduler: Option<String>,
     /// Instances that are at home there.
     pub instances: BTreeSet<InstanceId>,
+    /// Instances on the member that were running, and that `restore` starts if the engine does not.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopped: BTreeSet<InstanceId>,
+}
+
+impl Stored for Note {
+    const FORMAT: Format = Format::implicit("evacuation record");
 }
 
 impl Note {
-    /// That of a member; one that cannot be read is none.
-    pub fn of(member: &Member) -> Option<Self> {
-        serde_json::from_str(member.config.get(KEY)?).ok()
+    /// Reads the note of a member, if it has one.
+    ///
+    /// # Errors
+    /// The note is from a newer release, or invalid. The functions of this module leave such a note unchanged.
+    pub fn read(member: &Member) -> Result<Option<Self>, FormatError> {
+        member.config.get(KEY).map(format::decode).transpose()
+    }
+
+    /// The note of a member that [`Self::read`] has accepted.
+    pub(crate) fn of(member: &Member) -> Option<Self> {
+        Self::read(member).ok().flatten()
     }
 }
 
@@ -45,6 +61,10 @@ pub fn evacuating(member: &Member, here: &BTreeSet<InstanceId>, others: &[Member
     note.instances.extend(here.difference(&elsewhere).cloned());
     let mut changed = member.writable();
     let before = changed.config.insert(SCHEDULER.to_owned(), MANUAL.to_owned());
+    if note.scheduler.is_none() {
+        // A new evacuation: entries that an earlier restore could not start are out of date.
+        note.stopped.clear();
+    }
     note.scheduler.get_or_insert(before.unwrap_or_default());
     noted(changed, &note)
 }
@@ -67,11 +87,22 @@ pub fn awaiting(member: &Member, instances: &BTreeSet<InstanceId>) -> MemberPut 
     noted(member.writable(), &note)
 }
 
+/// The member with a changed [`Note::stopped`].
+pub fn with_stopped(member: &Member, change: impl FnOnce(&mut BTreeSet<InstanceId>)) -> MemberPut {
+    let before = Note::of(member).unwrap_or_default();
+    let mut note = before.clone();
+    change(&mut note.stopped);
+    if note == before { member.writable() } else { noted(member.writable(), &note) }
+}
+
 fn noted(mut member: MemberPut, note: &Note) -> MemberPut {
+    if member.config.get(KEY).is_some_and(|text| format::decode::<Note>(text).is_err()) {
+        return member;
+    }
     match *note == Note::default() {
         true => drop(member.config.remove(KEY)),
         false => {
-            let text = serde_json::to_string(note).expect("a note is a plain tree");
+            let text = format::encode(note).expect("a note is a plain tree").to_string();
             member.config.insert(KEY.to_owned(), text);
         }
     }

@@ -5,15 +5,16 @@
 use crate::{
     aim::{Aim, Aimed},
     contract::Kernels,
-    facts::{self, Asking, FactsError},
+    facts::{self, Asking, Facts, FactsError},
     shell::{NoShell, Shell},
     size::{self, Images, Sizes},
     snapshot::{Learned, id_of, with_learned},
     usage,
 };
+use std::collections::HashMap;
 use stead_incus::{Client, Error};
 use stead_model::{Failure, FailureKind};
-use stead_placement::{Plan, Policy, Snapshot, check, plan, snapshot::SnapshotError};
+use stead_placement::{Plan, Policy, Snapshot, check, plan, plan::Violation, snapshot::SnapshotError};
 
 /// How often a plan is made anew because the sizes of the instances it moves became known.
 const ROUNDS: usize = 4;
@@ -127,7 +128,7 @@ pub async fn of_cluster(
     facts.kernels = kernels;
     let (mut sizes, mut images) = (Sizes::new(), Images::new());
     let mut rounds = 0;
-    let Aimed { snapshot, policy, plan } = loop {
+    let Aimed { snapshot, policy, mut plan } = loop {
         let snapshot = with_learned(&facts, &sizes, sight.learned);
         has_drained(&snapshot, policy)?;
         let aimed = aim.plan(&snapshot, policy).map_err(PlanError::Inconsistent)?;
@@ -148,5 +149,19 @@ pub async fn of_cluster(
         }
     };
     checked(&snapshot, &policy, &plan)?;
+    explain_ties(&mut plan, &facts);
     Ok(Planned { fingerprint: facts.fingerprint, snapshot, plan })
+}
+
+/// Adds the cause to each refusal about a tied instance. A snapshot only records that the instance is pinned.
+fn explain_ties(plan: &mut Plan, facts: &Facts) {
+    let ties: HashMap<_, _> =
+        facts.instances.iter().filter_map(|i| Some((id_of(i), facts.ground.rules.tie(i)?))).collect();
+    for refusal in &mut plan.report.refusals {
+        if let Violation::Misplaced { instance, .. } = &refusal.violation
+            && let Some(tie) = ties.get(instance)
+        {
+            refusal.why = format!("{}: {tie}", refusal.why);
+        }
+    }
 }

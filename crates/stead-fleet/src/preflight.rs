@@ -13,7 +13,8 @@ use crate::{
 };
 use std::{collections::BTreeMap, fmt};
 use stead_incus::{
-    Client, Error,
+    Client, Error, Feature,
+    mobility::Tie,
     types::{Instance, Member},
 };
 use stead_placement::{
@@ -26,8 +27,8 @@ use stead_placement::{
 pub enum Obstacle {
     /// It may not be moved at all.
     Unmovable(&'static str),
-    /// The engine moves no instance that has backups.
-    Backups(usize),
+    /// A device or setting ties it to its member.
+    Tied(Tie),
     /// The target would refuse it.
     Barred(Bar),
     /// The target lacks a pool.
@@ -56,9 +57,7 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unmovable(why) => f.write_str(why),
-            Self::Backups(n) => {
-                write!(f, "it has {n} backups, and the engine moves no instance that has any")
-            }
+            Self::Tied(tie) => write!(f, "it is tied to its member: {tie}"),
             Self::Barred(bar) => write!(f, "the target {bar}"),
             Self::NoPool(pool) => write!(f, "the target has no pool {pool}"),
             Self::NoNetwork(network) => write!(f, "the target has no network {network}"),
@@ -80,15 +79,12 @@ pub async fn obstacles(
     planned: &Move,
     members: &[Member],
 ) -> Result<Vec<Obstacle>, Error> {
-    let mut found: Vec<Obstacle> =
-        instance.unmovable(power::may_run(instance)).map(Obstacle::Unmovable).into_iter().collect();
     let full = client.instance_full(project_of(instance), &instance.name).await?;
-    let backups = full.backups.map_or(0, |b| b.len());
-    if backups > 0 {
-        found.push(Obstacle::Backups(backups));
-    }
     let to = planned.to.0.as_str();
     let ground = Ground::gather(client, &[to], &[instance]).await?;
+    let unmovable = || instance.unmovable(power::may_run(instance)).map(Obstacle::Unmovable);
+    let mut found: Vec<Obstacle> =
+        ground.rules.tie(&full).map(Obstacle::Tied).or_else(unmovable).into_iter().collect();
     let target = members.iter().find(|m| m.server_name == to);
     found.extend(target.and_then(|m| ground.bar(instance, m)).map(Obstacle::Barred));
     let needs = [Needs::of(&instance.expanded_config)];
@@ -154,11 +150,16 @@ async fn space(
     Ok(lacks.then(|| Obstacle::NoSpace { pool: pool.to_owned(), free_mib, needs_mib }))
 }
 
-/// Whether an instance must be stopped for a move, and how it can be moved while it runs: live, or by refreshed copies.
-pub fn ways(instance: &Instance, refresh: bool) -> (bool, bool) {
+/// How the engine can move an instance while it runs: live, or by refreshed copies. With neither, it must be stopped.
+///
+/// # Errors
+/// The cluster does not answer.
+pub async fn ways(client: &Client, instance: &Instance) -> Result<(bool, bool), Error> {
     if !power::may_run(instance) {
-        return (false, false);
+        return Ok((false, false));
     }
-    let container = instance.kind != "virtual-machine";
-    (instance.moves_live(), container && refresh)
+    let refresh = instance.kind != "virtual-machine"
+        && client.has(Feature::RefreshMigration).await?
+        && Ground::gather(client, &[], &[]).await?.supports_refresh(instance);
+    Ok((instance.moves_live(), refresh))
 }

@@ -247,6 +247,16 @@ pub enum RepairError {
         /// The member that the instance is on.
         at: MemberName,
     },
+    /// The instance's own volume was not found, so the other volume may be the only copy of its data.
+    #[error("{instance} has no volume on {at}, so the volume on {member} may be the only copy of its data")]
+    OnlyCopy {
+        /// The instance.
+        instance: InstanceId,
+        /// The member that the volume is on.
+        member: MemberName,
+        /// The member that the instance is on.
+        at: MemberName,
+    },
     /// No program can be run on the member.
     #[error("there is no way to run programs on {0}")]
     NoShell(MemberName),
@@ -479,6 +489,9 @@ pub async fn repair(
         is_apart(&there, &home, folder, left).await?;
     }
     is_idle(client, left).await?;
+    // Without the pool's directory, as in the LXD snap, the record would be removed and the volume left behind.
+    there.run(&Command::new(&["test", "-d", folder])).await?;
+    has_own_volume(client, shell, cluster, left).await?;
     let aside = format!("{folder}/.stead-left-{name}");
     // An earlier repair may have been cut short.
     there.delete(keeps, &aside).await?;
@@ -494,6 +507,26 @@ pub async fn repair(
         there.run(&left.forget).await?;
     }
     Ok(())
+}
+
+/// Proves that the instance does not need the left-over volume: it runs, or its own volume is on its member's disk.
+async fn has_own_volume(
+    client: &Client,
+    shell: &dyn Shell,
+    cluster: &str,
+    left: &LeftOver,
+) -> Result<(), RepairError> {
+    let LeftOver { instance, member, at, .. } = left.clone();
+    let ask = |source| RepairError::Ask { instance: instance.clone(), source: Box::new(source) };
+    let now = client.instance(&instance.project, &instance.name).await.map_err(ask)?.value;
+    if crate::power::is_running(&now) {
+        return Ok(());
+    }
+    let home = On::member(shell, &left.at, client.dialect(), cluster).await?;
+    match now.root_pool().and_then(|pool| volume_path(client.dialect().facts().directory, pool, &now)) {
+        Some(path) if home.exists(&path).await? => Ok(()),
+        _ => Err(RepairError::OnlyCopy { instance, member, at }),
+    }
 }
 
 /// Whether a folder of a pool is not the same one on both members, as on NFS: what is made on one is not seen on the other.

@@ -15,7 +15,7 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use stead_incus::types::{Config, Devices, Instance as EngineInstance, Member as EngineMember};
-use stead_model::instance::{DOMAIN, TERRAFORM};
+use stead_model::instance::{DOMAIN, EVACUATE, Evacuation, TERRAFORM};
 use stead_placement::snapshot::{
     Amounts, Bar, Instance, InstanceId, InstanceKind, MAX_AMOUNT, Member, MemberName, MemberState, Migration,
     PoolName, Schedulable, Snapshot, Workload,
@@ -73,12 +73,18 @@ fn member(m: &MemberFacts, facts: &Facts) -> Member {
     });
     let networks =
         facts.ground.networks.iter().filter(|n| n.managed && here(&n.locations)).map(|n| n.name.clone());
-    let mut architectures = BTreeSet::from([m.member.architecture.clone()]);
-    match m.member.architecture.as_str() {
-        "x86_64" => architectures.insert("i686".to_owned()),
-        "aarch64" => architectures.insert("armv7l".to_owned()),
-        _ => false,
+    // `architectureSupportedPersonalities` in the engines' shared/osarch.
+    let personalities: &[&str] = match m.member.architecture.as_str() {
+        "x86_64" => &["i686"],
+        "armv7l" => &["armv6l"],
+        "armv8l" => &["armv6l", "armv7l"],
+        "aarch64" => &["armv6l", "armv7l", "armv8l"],
+        "ppc64" => &["ppc"],
+        "mips64" => &["mips"],
+        _ => &[],
     };
+    let mut architectures = BTreeSet::from([m.member.architecture.clone()]);
+    architectures.extend(personalities.iter().map(|name| (*name).to_owned()));
     Member {
         name: MemberName(name.clone()),
         architectures,
@@ -140,8 +146,9 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
         running,
         resumes: power::was_stopped_by_evacuation(i, facts.member(&i.location)),
         ephemeral: i.ephemeral,
-        evacuation: i.evacuation(),
-        pinned: i.is_tied(),
+        // An unknown value pins the instance, and is not a request to stop it.
+        evacuation: Evacuation::parse(i.setting(EVACUATE)).unwrap_or_default(),
+        pinned: facts.ground.rules.tie(i).is_some(),
         terraform: i.expanded_config.contains_key(TERRAFORM),
         migration: migration(i, kind, running, facts),
         size_mib,
@@ -218,7 +225,9 @@ fn migration(i: &EngineInstance, kind: InstanceKind, running: bool, facts: &Fact
     match (kind, running) {
         (_, false) => Migration::Stopped,
         (InstanceKind::VirtualMachine, true) if i.moves_live() => Migration::Live,
-        (InstanceKind::Container, true) if facts.refresh_migration => Migration::Refresh,
+        (InstanceKind::Container, true) if facts.refresh_migration && facts.ground.supports_refresh(i) => {
+            Migration::Refresh
+        }
         _ => Migration::Stopped,
     }
 }

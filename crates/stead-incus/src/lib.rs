@@ -40,6 +40,7 @@ pub mod events;
 pub mod exec;
 pub mod feature;
 pub mod metrics;
+pub mod mobility;
 pub mod quorum;
 pub mod request;
 pub mod requests;

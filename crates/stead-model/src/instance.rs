@@ -14,6 +14,10 @@ pub const GROUP_DOMAINS: &str = "user.stead.group.domains";
 pub const DOMAIN: &str = "user.stead.domain";
 /// `true` if the instance must never be moved.
 pub const PIN: &str = "user.stead.pin";
+/// Names of its devices that every member has an equivalent of, separated by commas. They do not prevent a move.
+pub const PORTABLE_DEVICES: &str = "user.stead.portable-devices";
+/// The engine's setting for what happens to the instance when its member is evacuated.
+pub const EVACUATE: &str = "cluster.evacuate";
 /// Roles that its member must have, separated by commas.
 pub const ROLES: &str = "user.stead.roles";
 /// What its member's kernel must have, by parameter: `user.stead.sysctl.vm.max_map_count`. Also of a profile.
@@ -36,10 +40,23 @@ pub const STOPPED: &str = "user.stead.stopped";
 /// written by Stead.
 pub const IDENTITY: &str = "user.stead.identity";
 
+/// Parses a boolean setting as both engines do (`IsTrue`, `IsFalse`): case-insensitively, in four spellings each.
+pub fn parse_bool(value: &str) -> Option<bool> {
+    let is = |spellings: [&str; 4]| spellings.iter().any(|spelling| value.eq_ignore_ascii_case(spelling));
+    is(["true", "1", "yes", "on"])
+        .then_some(true)
+        .or_else(|| is(["false", "0", "no", "off"]).then_some(false))
+}
+
+/// Whether the engines read a setting as true.
+pub fn is_true(value: Option<&str>) -> bool {
+    value.and_then(parse_bool) == Some(true)
+}
+
 /// Whether a setting that protects an instance is set. Anything that does not clearly say no counts: the value was set for a
 /// reason, and leaving the instance alone does no harm.
 pub fn protects(value: Option<&str>) -> bool {
-    !matches!(value.unwrap_or(""), "" | "false" | "0" | "no" | "off")
+    value.is_some_and(|value| !value.is_empty() && parse_bool(value) != Some(false))
 }
 
 /// `cluster.evacuate`: what becomes of an instance when its member is emptied.
@@ -56,12 +73,18 @@ pub enum Evacuation {
 }
 
 impl Evacuation {
-    /// Of a value of `cluster.evacuate`. Every way to stop an instance there has it stay (`stop`, `stateful-stop`, `force-stop`).
-    pub fn of(value: Option<&str>) -> Self {
+    /// Parses `cluster.evacuate`; `None` for an unknown value.
+    pub fn parse(value: Option<&str>) -> Option<Self> {
         match value.unwrap_or("") {
-            "" | "auto" | "migrate" => Self::Move,
-            "live-migrate" => Self::LiveOnly,
-            _ => Self::Stop,
+            "" | "auto" | "migrate" | "refresh-migrate" => Some(Self::Move),
+            "live-migrate" => Some(Self::LiveOnly),
+            "stop" | "stateful-stop" | "force-stop" => Some(Self::Stop),
+            _ => None,
         }
+    }
+
+    /// As [`Self::parse`], but an unknown value keeps the instance on its member. That is not permission to stop it.
+    pub fn of(value: Option<&str>) -> Self {
+        Self::parse(value).unwrap_or(Self::Stop)
     }
 }

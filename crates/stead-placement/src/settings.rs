@@ -83,13 +83,11 @@ impl InstanceSettings {
                 None => {}
             }
         }
-        match get(PIN) {
-            Some("true" | "1" | "yes" | "on") => parsed.pinned = true,
-            Some("false" | "0" | "no" | "off") | None => {}
-            Some(other) => {
-                // The value was set for a reason: not moving the instance does no harm.
-                parsed.pinned = true;
-                bad(PIN, other);
+        if let Some(value) = get(PIN) {
+            // An invalid value was set for a reason: not moving the instance does no harm.
+            parsed.pinned = stead_model::instance::protects(Some(value));
+            if stead_model::instance::parse_bool(value).is_none() {
+                bad(PIN, value);
             }
         }
         if let Some(roles) = get(ROLES) {

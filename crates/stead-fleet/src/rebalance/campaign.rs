@@ -1,19 +1,24 @@
 //! A whole rebalance: finish what an earlier run began, then plan and carry out, within windows, until nothing is left.
 
-use super::{Clock, Event, Executor, Limits, Opening, Outcome, Summary};
+use super::{Clock, Event, Executor, Limits, Opening, Outcome, Summary, warm::saved_settings};
 use crate::{
     aim::Aim,
     facts::Asking,
     journal::{Journal, JournalError},
     plan::{self, PlanError, Planned, Sight},
     shell::Shell,
+    snapshot::id_of,
     window::{self, Moment, Window},
 };
 use jiff::Zoned;
 use std::{path::Path, time::Duration};
-use stead_incus::{Client, Error};
-use stead_model::{Failure, FailureKind};
-use stead_placement::{Plan, Policy, plan::Move};
+use stead_incus::{Client, Error, Scope, requests::instances::Detail};
+use stead_model::{
+    Failure, FailureKind,
+    format::{FormatError, NewerFormat},
+    instance::IDENTITY,
+};
+use stead_placement::{Plan, Policy, plan::Move, snapshot::InstanceId};
 use tokio::sync::watch;
 
 /// How often the clock is read while a window is waited for: it may be set, or the host may have slept.
@@ -82,6 +87,15 @@ pub enum RebalanceError {
     /// The journal cannot be read or written.
     #[error(transparent)]
     Journal(#[from] JournalError),
+    /// A newer release began a move that this one cannot finish.
+    #[error("cannot read {IDENTITY} of {instance}")]
+    Record {
+        /// The instance.
+        instance: InstanceId,
+        /// The version that was found.
+        #[source]
+        source: NewerFormat,
+    },
     /// The rate cannot be kept: nobody knows how much the moves copy.
     #[error(
         "the sizes of {} are unknown, so a rate of {mib_per_s} MiB/s cannot be kept",
@@ -93,7 +107,7 @@ pub enum RebalanceError {
         /// The rate.
         mib_per_s: u64,
     },
-    /// Moves that an earlier run began cannot be ended yet.
+    /// No longer returned: an unfinished move is reported in [`Summary::owed`], and other moves continue.
     #[error("moves that an earlier run began cannot be finished yet, so no other is begun: {}", .0.join(", "))]
     Unfinished(Vec<String>),
 }
@@ -105,7 +119,7 @@ impl Failure for RebalanceError {
             Self::Plan(source) => source.failure_kind(),
             Self::Journal(source) => source.failure_kind(),
             Self::UnknownSizes { .. } => FailureKind::BadInput,
-            Self::Unfinished(_) => FailureKind::Failed,
+            Self::Unfinished(_) | Self::Record { .. } => FailureKind::Failed,
         }
     }
     fn hint(&self) -> Option<String> {
@@ -118,6 +132,7 @@ impl Failure for RebalanceError {
                  disks, or leave --bandwidth out"
                     .into(),
             ),
+            Self::Record { .. } => None,
             Self::Unfinished(_) => Some("run the same command again when all members answer".into()),
         }
     }
@@ -136,19 +151,17 @@ pub async fn rebalance(
 ) -> Result<Report, RebalanceError> {
     let Request { client, policy, aim, limits, shell, .. } = request;
     let server = client.server_info().await.map_err(|e| RebalanceError::Server(Box::new(e)))?;
+    check_records(client).await?;
     let (journal, past) = Journal::open(request.journals, &server.environment.certificate_fingerprint)?;
     let executor =
         Executor::new(client, journal, &past, limits.clone(), clock, stop.clone(), &tell).with_shell(shell);
-    let mut summary = executor.resume(past.unfinished).await?;
-    let unfinished = summary.moves.iter().filter(|(_, o)| matches!(o, Outcome::Unfinished(_)));
-    let unfinished: Vec<String> = unfinished.map(|(planned, _)| planned.instance.to_string()).collect();
-    if !unfinished.is_empty() {
-        return Err(RebalanceError::Unfinished(unfinished));
-    }
+    let mut summary = Box::pin(executor.resume(past.unfinished)).await?;
+    // These are reported as instances to start.
+    summary.moves.retain(|(_, outcome)| !matches!(outcome, Outcome::Unfinished(_)));
     // The first plan knows the members that refused an instance just now.
     executor.obstructed();
-    executor.pay().await?;
-    executor.tidy().await?;
+    Box::pin(executor.pay()).await?;
+    Box::pin(executor.tidy()).await?;
     let waits = |who| tell(Event::Waits(who));
     let mut detours = 0;
     loop {
@@ -157,7 +170,8 @@ pub async fn rebalance(
         let learned = executor.learned();
         let asking = Asking { memory: Some(request.journals), tell: &waits };
         let sight = Sight { asking, shell, learned: &learned };
-        let Planned { fingerprint, plan, .. } = plan::of_cluster(client, policy, aim, sight).await?;
+        let Planned { fingerprint, plan, .. } =
+            Box::pin(plan::of_cluster(client, policy, aim, sight)).await?;
         is_measured(&plan, limits)?;
         let Summary { mut moves, .. } = executor.run(&fingerprint, &plan, opening).await?;
         let closed = executor.is_closed(opening);
@@ -190,6 +204,16 @@ pub async fn rebalance(
         summary.owed = executor.owed();
         return Ok(Report { plan, summary });
     }
+}
+
+/// Fails if an instance carries the record of a move that a newer release began.
+pub(crate) async fn check_records(client: &Client) -> Result<(), RebalanceError> {
+    // Planning explains why a cluster does not answer, and each move reads its own record again.
+    let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await.unwrap_or_default();
+    all.iter().try_for_each(|instance| match saved_settings(&instance.config) {
+        Err(FormatError::Newer(source)) => Err(RebalanceError::Record { instance: id_of(instance), source }),
+        _ => Ok(()),
+    })
 }
 
 /// A limit on the rate needs the sizes of all that is moved.

@@ -82,7 +82,8 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
     }
 
     /// Brings moves that an earlier run began to their end. Whether asked to stop or not: until this is done an instance
-    /// may be stopped that should run.
+    /// may be stopped that should run. A move that cannot be finished now does not block others: its instance joins
+    /// [`Self::owed`].
     ///
     /// # Errors
     /// The journal cannot be written. A move that fails is no error.
@@ -94,6 +95,9 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
             (mover.tell)(Event::Begins { planned: left.planned.clone(), resumed: true });
             match mover.carry_out(left.number, &left.planned, Some(&left)).await {
                 Ok(outcome) => {
+                    if let Outcome::Unfinished(why) = &outcome {
+                        unwritten = unwritten.or(mover.defer(&left, why).await.err());
+                    }
                     mover.ended(&left.planned, &outcome);
                     summary.moves.push((left.planned, outcome));
                 }

@@ -4,16 +4,20 @@
 //! left ([`campaign`]). [`Executor`] carries one plan out ([`executor`]), each move by itself ([`mover`]). Chooses no
 //! placement, reads no clock and prints nothing: the clock comes in, events go out.
 
+mod busy;
 mod campaign;
 mod executor;
+mod method;
 mod mover;
 mod warm;
 
-pub(crate) use campaign::opening;
+pub(crate) use busy::is_busy;
 pub use campaign::{Outside, RebalanceError, Report, Request, rebalance};
+pub(crate) use campaign::{check_records, opening};
 pub use executor::{Executor, Opening};
-pub(crate) use mover::{is_busy, now_s};
-pub use warm::{Way, way};
+pub use method::{Way, way};
+pub(crate) use mover::now_s;
+pub use warm::temporary_instances;
 pub(crate) use warm::{belongs_to, name_of_original};
 
 use jiff::Zoned;
@@ -31,7 +35,8 @@ pub struct Limits {
     /// The mean rate at which instances are copied: a move begins when the time that has passed allows for it and all
     /// before it. None: no limit. The servers' copies themselves are not slowed down.
     pub mib_per_s: Option<NonZeroU64>,
-    /// How long an instance may take to shut down; one that takes longer is not moved.
+    /// How long an instance may take to shut down, and how long a move waits for another operation on it. An instance that
+    /// takes longer is not moved.
     pub stop_timeout: Duration,
     /// How long a server may be away.
     pub server_patience: Duration,

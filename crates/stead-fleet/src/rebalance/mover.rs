@@ -10,7 +10,7 @@
 //! An instance that does not start at its target is moved back and started there. If that fails too it is a debt, which the
 //! journal keeps until it is paid.
 
-use super::{Clock, Event, Limits, Outcome};
+use super::{Clock, Event, Limits, Outcome, warm::COPY};
 use crate::{
     journal::{Barred, Debt, Entry, Journal, JournalError, Unfinished},
     power::{self, Power},
@@ -23,9 +23,9 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_incus::{
-    Client, Dialect, Error, Feature, Scope,
+    Client, Dialect, Error,
     requests::instances::{Move as MoveRequest, StateAction},
-    types::{Instance, InstanceState, Member, OperationStatus},
+    types::{Instance, InstanceState, Member},
 };
 use stead_model::instance::IDENTITY;
 use stead_os::chain;
@@ -51,9 +51,6 @@ const LEFT_OVER: [&str; 3] = [
     "exists in database but not on storage",
     "already exists on migration target storage",
 ];
-
-/// What engines call a command and a console in an instance. Somebody's open shell ends with the instance's stop: it is not waited for.
-const ATTENDED: [&str; 2] = ["Executing command", "Showing console"];
 
 /// How LXD calls an instance while it moves it, before the instance's `volatile.uuid`.
 const TEMPORARY: &str = "lxd-move-of-";
@@ -144,6 +141,8 @@ pub(super) enum RetryReason {
     /// The server is not through with the instance, though it lists no operation: it is tidying up what an earlier run
     /// began.
     Busy(String),
+    /// Another operation on the instance did not finish in time.
+    Occupied(String),
     /// It will not be done, unless an earlier run was in the way.
     Refused(String),
     /// The target would not take it, or has not taken it. It is as it was.
@@ -222,7 +221,7 @@ impl Patience {
                 let all: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
                 Next::End(Outcome::Failed(all.join("; ")))
             }
-            RetryReason::Undone(why) => Next::End(Outcome::Failed(why)),
+            RetryReason::Undone(why) | RetryReason::Occupied(why) => Next::End(Outcome::Failed(why)),
             RetryReason::Stranded(why) => Next::End(Outcome::Stranded(why)),
         }
     }
@@ -265,6 +264,13 @@ impl<F: Fn(Event)> Mover<'_, F> {
         };
         // On the heap: it is most of what every caller above would hold.
         let outcome = Box::pin(self.until_it_ends(number, planned, &mut known)).await?;
+        let outcome = match outcome {
+            Outcome::Failed(why) => match Box::pin(self.start_after_failure(planned, &known)).await {
+                Ok(()) => Outcome::Failed(why),
+                Err(reason) => Outcome::Stranded(format!("{why}; {}", reason.text())),
+            },
+            other => other,
+        };
         if known.copied && matches!(outcome, Outcome::Failed(_) | Outcome::Stranded(_)) {
             // What this cannot remove now, the next run does.
             let _ = self.tidy(&planned.instance).await;
@@ -288,6 +294,31 @@ impl<F: Fn(Event)> Mover<'_, F> {
         Ok(outcome)
     }
 
+    /// Starts an instance that a failed move has left stopped, whichever step failed.
+    async fn start_after_failure(&self, planned: &Move, known: &Known) -> Result<(), RetryReason> {
+        let (project, name) = id(planned);
+        if known.power.is_none_or(|power| power == Power::Stopped)
+            || known.shutting_down
+            || self.client.instance(project, name).await.is_ok_and(|now| power::may_run(&now.value))
+            || self.was_stopped_by_evacuation(planned, known).await?
+        {
+            return Ok(());
+        }
+        self.pay_once(&self.debt(planned, known, None, "").await).await.map(drop)
+    }
+
+    /// Gives up a move that cannot be finished now, so that other moves can begin. Its instance is recorded as one to start,
+    /// which every later run retries.
+    pub async fn defer(&self, left: &Unfinished, why: &str) -> Result<(), JournalError> {
+        let (instance, home) = (left.planned.instance.clone(), left.planned.from.clone());
+        // LXD changes the UUID when a move succeeds, so it only identifies an instance that has lost its name.
+        let has_name = self.client.instance(&instance.project, &instance.name).await;
+        let lost_name = has_name.is_err_and(|e| e.is_not_found());
+        let uuid = left.uuid.clone().filter(|_| lost_name || self.client.dialect() != Dialect::Lxd);
+        let (power, why, at_s) = (left.power, why.to_owned(), now_s(self.clock));
+        self.record(Debt { instance, home, power, uuid, why, shutting_down: false, at_s })
+    }
+
     /// Notes that an instance is to be started.
     async fn owe(
         &self,
@@ -296,11 +327,20 @@ impl<F: Fn(Event)> Mover<'_, F> {
         owed: Option<Debt>,
         why: &str,
     ) -> Result<(), JournalError> {
+        self.record(self.debt(planned, known, owed, why).await)
+    }
+
+    fn record(&self, debt: Debt) -> Result<(), JournalError> {
+        self.owed.borrow_mut().insert(debt.instance.clone(), debt.clone());
+        self.journal.borrow_mut().write(&Entry::Owed(debt))
+    }
+
+    async fn debt(&self, planned: &Move, known: &Known, owed: Option<Debt>, why: &str) -> Debt {
         let (project, name) = id(planned);
         let now = self.client.instance(project, name).await.ok().and_then(|i| uuid_of(&i.value));
         // LXD gives it another one with every move. In Incus, another one is that of another instance.
         let now = now.filter(|_| self.client.dialect() == Dialect::Lxd || known.uuid.is_none());
-        let debt = Debt {
+        Debt {
             instance: planned.instance.clone(),
             home: owed.map_or_else(|| planned.from.clone(), |debt| debt.home),
             power: known.power.unwrap_or(Power::Running),
@@ -308,15 +348,14 @@ impl<F: Fn(Event)> Mover<'_, F> {
             why: why.to_owned(),
             shutting_down: known.shutting_down,
             at_s: now_s(self.clock),
-        };
-        self.owed.borrow_mut().insert(debt.instance.clone(), debt.clone());
-        self.journal.borrow_mut().write(&Entry::Owed(debt))
+        }
     }
 
     /// Starts what was left stopped: where it is, or back on the member it came from.
     pub async fn pay(&self, debt: &Debt) -> Result<Payment, JournalError> {
         // A server that is away is not waited for: the rest of the run need not wait.
-        let payment = self.pay_once(debt).await.unwrap_or_else(|reason| Payment::Owed(reason.text()));
+        let payment =
+            Box::pin(self.pay_once(debt)).await.unwrap_or_else(|reason| Payment::Owed(reason.text()));
         if payment == Payment::Paid {
             // What this cannot remove now, the next run does.
             let _ = self.tidy(&debt.instance).await;
@@ -397,6 +436,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
                 Err(reason) => reason,
             };
             let reason = match reason {
+                // The instance may be halfway through its move.
+                RetryReason::Occupied(why) if known.power.is_some() => return Ok(Outcome::Unfinished(why)),
                 RetryReason::Refused(why) if is_left_over(&why) => {
                     let bar = Bar::LeftOver(PoolName(self.root_pool(planned).await));
                     RetryReason::Obstructed(vec![Obstacle::Barred(bar)])
@@ -445,9 +486,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
     async fn root_pool(&self, planned: &Move) -> String {
         let (project, name) = id(planned);
         let instance = self.client.instance(project, name).await;
-        let is_root = |d: &&stead_incus::types::Config| d.get("path").is_some_and(|p| p == "/");
-        let root = instance.as_ref().ok().and_then(|i| i.value.expanded_devices.values().find(is_root));
-        root.and_then(|d| d.get("pool")).cloned().unwrap_or_else(|| "default".to_owned())
+        instance.as_ref().ok().and_then(|i| i.value.root_pool()).unwrap_or("default").to_owned()
     }
 
     /// One try. The outer error ends the run: without its journal nothing may be begun.
@@ -496,6 +535,10 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// Looks where the instance is, when nobody is at work on it. One that has been moved already is started if it ran.
     async fn find(&self, planned: &Move, known: &mut Known) -> Result<Found, RetryReason> {
         let (project, name) = id(planned);
+        if known.power.is_some() {
+            self.await_transfer(project, name).await?;
+            self.await_transfer(project, &format!("{COPY}{name}")).await?;
+        }
         self.settled(project, name).await?;
         let members = self.online(&ends(planned)).await?;
         if known.copied {
@@ -538,7 +581,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         known: &mut Known,
     ) -> Result<Outcome, RetryReason> {
         let to = planned.to.0.as_str();
-        let (live, refresh) = preflight::ways(instance, self.client.has(Feature::RefreshMigration).await?);
+        let (live, refresh) = Box::pin(preflight::ways(self.client, instance)).await?;
         if power == Power::Running && !live && !refresh && self.replaced(planned, known).await? {
             self.arrive(planned, power, known).await?;
             return Ok(known.moved());
@@ -676,15 +719,19 @@ impl<F: Fn(Event)> Mover<'_, F> {
         power: Power,
         known: &Known,
     ) -> Result<(), RetryReason> {
-        let ends = ends(planned);
-        if known.down_since.is_none() {
-            let members = self.online(&ends).await?;
-            let source = members.iter().find(|m| m.server_name == planned.from.0);
-            if source.is_some_and(power::is_evacuated) {
-                return Ok(());
-            }
+        if self.was_stopped_by_evacuation(planned, known).await? {
+            return Ok(());
         }
-        self.restore(&ends, &planned.instance, power).await
+        self.restore(&ends(planned), &planned.instance, power).await
+    }
+
+    /// Whether the instance is stopped because its source is evacuated, and not because of this move.
+    async fn was_stopped_by_evacuation(&self, planned: &Move, known: &Known) -> Result<bool, RetryReason> {
+        if known.down_since.is_some() {
+            return Ok(false);
+        }
+        let members = self.online(&ends(planned)).await?;
+        Ok(members.iter().any(|m| m.server_name == planned.from.0 && power::is_evacuated(m)))
     }
 
     async fn move_to(
@@ -729,14 +776,6 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Waits for operations on the instance that somebody (an earlier run) has begun.
-    pub(super) async fn settled(&self, project: &str, name: &str) -> Result<(), RetryReason> {
-        while is_busy(self.client, project, name).await? {
-            tokio::time::sleep(AGAIN).await;
-        }
-        Ok(())
-    }
-
     async fn status(&self, instance: &InstanceId) -> Result<String, RetryReason> {
         Ok(self.client.instance(&instance.project, &instance.name).await?.value.status)
     }
@@ -768,7 +807,13 @@ impl<F: Fn(Event)> Mover<'_, F> {
         fails: &str,
     ) -> Result<(), RetryReason> {
         let (project, name) = (instance.project.as_str(), instance.name.as_str());
-        let set = self.client.set_instance_state(project, name, action, Duration::ZERO);
+        let set = async {
+            if action != StateAction::Start {
+                return self.client.set_instance_state(project, name, action, Duration::ZERO).await;
+            }
+            let stateful = self.client.instance(project, name).await?.value.stateful;
+            self.client.start_instance(project, name, stateful).await
+        };
         match self.act(ends, set).await {
             Err(RetryReason::Refused(why)) => match self.status(instance).await?.as_str() {
                 // It has come to be so all the same.
@@ -788,7 +833,14 @@ impl<F: Fn(Event)> Mover<'_, F> {
         what: impl Future<Output = Result<T, Error>>,
     ) -> Result<(), RetryReason> {
         let before = self.daemons(ends).await?;
-        match what.await.map_err(RetryReason::from) {
+        let classify = |error: Error| match error {
+            // The engines answer 500 to many requests that they will never accept.
+            Error::Api { code: 500, .. } if error.is_refusal() && !error.is_unready() => {
+                RetryReason::Refused(chain(&error))
+            }
+            other => other.into(),
+        };
+        match what.await.map_err(classify) {
             Err(RetryReason::Refused(why)) if self.daemons(ends).await? != before => {
                 Err(RetryReason::Away(why))
             }
@@ -845,6 +897,7 @@ impl RetryReason {
         match self {
             Self::Away(why)
             | Self::Busy(why)
+            | Self::Occupied(why)
             | Self::Refused(why)
             | Self::Undone(why)
             | Self::Stranded(why) => why,
@@ -874,22 +927,6 @@ impl RetryReason {
 /// The members that a move is between, its source last.
 pub(super) fn ends(planned: &Move) -> [&str; 2] {
     [&planned.to.0, &planned.from.0]
-}
-
-/// Whether somebody's operation on an instance is under way, other than a command in it.
-///
-/// # Errors
-/// The cluster does not answer.
-pub async fn is_busy(client: &Client, project: &str, name: &str) -> Result<bool, Error> {
-    let path = format!("/instances/{name}");
-    let concerns = |o: &OperationStatus| {
-        let mut named = o.resources.values().flatten().flatten();
-        o.is_at_work()
-            && o.class != "token"
-            && !ATTENDED.contains(&o.description.as_str())
-            && named.any(|r| r.split('?').next().is_some_and(|r| r.ends_with(&path)))
-    };
-    Ok(client.operations(Scope::Project(project)).await?.iter().any(concerns))
 }
 
 /// Whether an instance has an IPv4 address. Its kernel takes one of IPv6 before any program runs, which shows nothing.

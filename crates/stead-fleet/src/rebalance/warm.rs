@@ -12,37 +12,37 @@
 //! original gets its name back, and afterwards it is deleted. Until then neither starts by itself with its daemon, so that
 //! there are never two with one hardware address.
 //!
-//! Owns this way, and which instances it suits ([`way`]). Does not own what comes before and after it ([`super::mover`]).
+//! Owns these steps. Does not own which instances they suit ([`super::method`]), or what comes before and after it ([`super::mover`]).
 
 use super::{
-    Event,
-    mover::{Known, Mover, RetryReason, ends, id, is_busy, now_s},
+    Event, is_busy,
+    method::{Way, project_obstacle, way},
+    mover::{Known, Mover, RetryReason, ends, id, now_s},
 };
-use crate::power;
+use crate::{power, snapshot::id_of};
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use stead_incus::{
-    Dialect, Error, Feature, Tagged,
-    requests::instances::{self, InstanceSource, NewInstance},
-    types::{Config, Instance, InstancePut, Network, StoragePool},
+    Client, Dialect, Error, Feature, Scope, Tagged,
+    requests::instances::{self, Detail, InstanceSource, NewInstance},
+    types::{Config, Instance, InstancePut},
 };
-use stead_model::instance::{IDENTITY, protects};
+use stead_model::{
+    format::{self, Format, FormatError, Stored},
+    instance::IDENTITY,
+};
 use stead_placement::{plan::Move, snapshot::InstanceId};
 
 /// The name of a copy while it is made, before that of its original.
-const COPY: &str = "stead-copy-of-";
+pub(super) const COPY: &str = "stead-copy-of-";
 /// The name of an original whose copy has its name, before that.
 const ORIGINAL: &str = "stead-original-of-";
-/// The longest name of an instance, as that of a host.
-const NAME_BYTES: usize = 63;
 
 /// The snapshot since which changes are copied when the instance has stopped.
-const BASE: &str = "stead-move";
+pub(super) const BASE: &str = "stead-move";
 /// When an engine deletes that snapshot if nobody else has, in seconds.
 const BASE_EXPIRES_S: u64 = 24 * 3600;
-/// Drivers that send the changes since a snapshot. On the others an engine freezes the instance while it copies its files:
-/// Incus 6.0 and 7.0 drop `allow_inconsistent` between members (cmd/incusd/instances_post.go, clusterCopyContainerInternal).
-const INCREMENTAL: [&str; 2] = ["btrfs", "zfs"];
 /// How long an engine may take to make a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -51,57 +51,20 @@ const TARGET_IS_FULL: [&str; 2] = ["Failed migration on target", "No space left 
 
 const UUID: &str = "volatile.uuid";
 const AUTOSTART: &str = "boot.autostart";
+const CLOUD_INIT_ID: &str = "volatile.cloud-init.instance-id";
 const TEMPLATE: &str = "volatile.apply_template";
 /// What an engine changes when an instance is renamed, and what keeps it from starting by itself meanwhile.
-const PASSING: [&str; 2] = [AUTOSTART, "volatile.cloud-init.instance-id"];
+const PASSING: [&str; 2] = [AUTOSTART, CLOUD_INIT_ID];
 /// How the files of a copy are mapped: by its own member.
 const IDMAPS: [&str; 2] = ["volatile.idmap.", "volatile.last_state.idmap"];
 
-/// How a running container is copied.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
-    /// While it runs, and once more when it has stopped.
-    Running,
-    /// Not at all: all members reach its disk.
-    Shared,
-    /// While it is stopped, and why.
-    Stopped(&'static str),
-}
-
-/// How a running container with its snapshots is copied best, without losing anything.
-pub fn way(instance: &Instance, pools: &[StoragePool], networks: &[Network]) -> Way {
-    let devices = || instance.expanded_devices.values();
-    let is_disk = |d: &&Config| d.get("type").is_some_and(|t| t == "disk");
-    let root = devices().filter(is_disk).find(|d| d.get("path").is_some_and(|p| p == "/"));
-    let pool = root.and_then(|d| d.get("pool")).and_then(|name| pools.iter().find(|p| p.name == *name));
-    let Some(pool) = pool else { return Way::Stopped("its storage pool is unknown") };
-    if pool.is_shared() {
-        return Way::Shared;
-    }
-    let has_volume = |d: &Config| d.contains_key("pool") && d.get("source").is_some_and(|s| !s.is_empty());
-    let is_overlay = |name: &String| networks.iter().any(|n| n.name == *name && n.kind == "ovn");
-    let stateful = instance.snapshots.iter().flatten().any(|s| s.stateful);
-    let has_snapshots = instance.snapshots.iter().flatten().any(|s| s.name != BASE);
-    if instance.kind == "virtual-machine" {
-        Way::Stopped("it is a virtual machine")
-    } else if ORIGINAL.len() + instance.name.len() > NAME_BYTES {
-        Way::Stopped("its name is too long for that of a copy beside it")
-    } else if devices().filter(is_disk).any(has_volume) {
-        Way::Stopped("a volume is attached to it, which no copy may use at the same time")
-    } else if devices().filter_map(|d| d.get("network")).any(is_overlay) {
-        Way::Stopped("its network allows no two instances with one address")
-    } else if instance.stateful || stateful {
-        Way::Stopped("the state of its processes is saved, which belongs to its name")
-    } else if protects(instance.setting("security.protection.delete")) {
-        Way::Stopped("security.protection.delete is set on it")
-    } else if !INCREMENTAL.contains(&pool.driver.as_str()) {
-        Way::Stopped("in its pool the engine would freeze it for the whole copy")
-    } else if has_snapshots {
-        // Incus 6.0 sends those again that an earlier move has brought, and then fails.
-        Way::Stopped("it has snapshots, with which the engine cannot bring a copy up to date")
-    } else {
-        Way::Running
-    }
+/// The copies and replaced originals that interrupted moves have left. The next run deletes the duplicate of each.
+///
+/// # Errors
+/// The cluster does not answer.
+pub async fn temporary_instances(client: &Client) -> Result<Vec<InstanceId>, Error> {
+    let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await?;
+    Ok(all.iter().filter(|i| belongs_to(i).is_some()).map(id_of).collect())
 }
 
 /// The instance that a half-made copy or a replaced original belongs to.
@@ -133,14 +96,39 @@ pub fn name_of_original(name: &str) -> String {
 /// Why nothing is renamed, copied or deleted: the instance with this name is neither the original nor its copy.
 fn stranger(name: &str) -> RetryReason {
     RetryReason::Refused(format!(
-        "another instance has its name, and it is called {ORIGINAL}{name}: rename or delete one of the two"
+        "another instance has its name, and it is called {ORIGINAL}{name}: rename the other instance"
     ))
 }
 
-/// What is to be restored of an instance's settings, as [`IDENTITY`] has it.
+/// The value of [`IDENTITY`]: the settings that an instance gets back when its move has ended.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SavedSettings {
+    #[serde(rename = "boot.autostart", default, skip_serializing_if = "Option::is_none")]
+    autostart: Option<String>,
+    #[serde(rename = "volatile.cloud-init.instance-id", default, skip_serializing_if = "Option::is_none")]
+    cloud_init_id: Option<String>,
+}
+
+impl Stored for SavedSettings {
+    const FORMAT: Format = Format::implicit("move record");
+}
+
+pub(super) fn saved_settings(config: &Config) -> Result<Option<SavedSettings>, FormatError> {
+    config.get(IDENTITY).map(format::decode).transpose()
+}
+
+/// Refuses to touch an instance whose record cannot be read.
+fn readable(instance: Instance) -> Result<Instance, RetryReason> {
+    match saved_settings(&instance.config) {
+        Ok(_) => Ok(instance),
+        Err(e) => Err(RetryReason::Refused(format!("cannot read {IDENTITY} of {}: {e}", instance.name))),
+    }
+}
+
 fn remembered(config: &Config) -> String {
-    let passing = config.iter().filter(|(key, _)| PASSING.contains(&key.as_str()));
-    serde_json::to_string(&passing.collect::<std::collections::BTreeMap<_, _>>()).expect("texts are JSON")
+    let [autostart, cloud_init_id] = PASSING.map(|key| config.get(key).cloned());
+    format::encode(&SavedSettings { autostart, cloud_init_id }).expect("strings are JSON").to_string()
 }
 
 /// The settings of an instance that does not start by itself until it is released.
@@ -153,11 +141,12 @@ fn held(config: &Config) -> Config {
 
 /// Its settings as they were before; none if it is not held.
 fn released(config: &Config) -> Option<Config> {
-    let before: Config = serde_json::from_str(config.get(IDENTITY)?).unwrap_or_default();
+    let SavedSettings { autostart, cloud_init_id } = saved_settings(config).ok()??;
     let gone = |key: &str| PASSING.contains(&key) || [IDENTITY, TEMPLATE].contains(&key);
     let mut now: Config =
         config.iter().filter(|(k, _)| !gone(k)).map(|(k, v)| (k.clone(), v.clone())).collect();
-    now.extend(before.into_iter().filter(|(key, _)| PASSING.contains(&key.as_str())));
+    let saved = PASSING.into_iter().zip([autostart, cloud_init_id]);
+    now.extend(saved.filter_map(|(key, value)| Some((key.to_owned(), value?))));
     Some(now)
 }
 
@@ -196,18 +185,25 @@ impl<F: Fn(Event)> Mover<'_, F> {
             return Ok(false);
         }
         let (project, name) = id(planned);
-        let instance = self.client.instance_full(project, name).await?;
+        let instance = readable(self.client.instance_full(project, name).await?)?;
         if self.original(&planned.instance).await?.is_some() {
             return Err(stranger(name));
         }
         let runs = power::may_run(&instance);
         let copy = self.find_instance(project, &format!("{COPY}{name}")).await?;
         let is_there = copy.as_ref().is_some_and(|c| c.location == planned.to.0);
-        let way = way(&instance, &self.client.storage_pools().await?, &self.client.networks(project).await?);
+        let pools = self.client.storage_pools().await?;
+        let shared = self.client.shared_pools(&pools).await?;
+        let way = match way(&instance, &pools, &self.client.networks(project).await?) {
+            _ if instance.root_pool().is_some_and(|pool| shared.contains(pool)) => Way::Shared,
+            Way::Running => project_obstacle(&instance, &self.client.project(project).await?.value)
+                .map_or(Way::Running, Way::Stopped),
+            other => other,
+        };
         match way {
             // Stopped by an earlier try: without a copy the other way is as short.
             Way::Running if runs || is_there => {}
-            Way::Stopped(why) if runs => return self.give_up(planned, known, why.to_owned()).await,
+            Way::Stopped(why) if runs => return self.give_up(planned, known, why).await,
             _ if known.copied => return self.discard(&planned.instance).await.map(|()| false),
             _ => return Ok(false),
         }
@@ -338,7 +334,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         known: Option<&mut Known>,
     ) -> Result<bool, RetryReason> {
         let InstanceId { project, name } = instance;
-        let now = self.client.instance(project, name).await?.value;
+        let now = readable(self.client.instance(project, name).await?.value)?;
         let runs = power::may_run(&now);
         if let Some(known) = known.filter(|_| runs) {
             known.runs_again();
@@ -351,6 +347,10 @@ impl<F: Fn(Event)> Mover<'_, F> {
             if let Some(replaced) = self.original(instance).await? {
                 if !runs {
                     return Ok(false);
+                }
+                if !power::is_running(&now) {
+                    // The original is deleted only when the copy is known to run.
+                    return Err(RetryReason::Busy(format!("its status is {}", now.status)));
                 }
                 if replaced.config.get(UUID) != now.config.get(UUID) {
                     self.client.change_instance(project, name, |now| late_identity(&replaced, now)).await?;
@@ -427,7 +427,19 @@ impl<F: Fn(Event)> Mover<'_, F> {
     }
 
     async fn release(&self, instance: &InstanceId) -> Result<(), RetryReason> {
-        Ok(self.rewrite(&instance.project, &instance.name, |now| released(&now.config)).await?)
+        let InstanceId { project, name } = instance;
+        // A project with limits or restrictions forbids changing the cloud-init ID. That must not keep the instance stopped.
+        let with_current_id = |now: &Instance| {
+            let mut config = released(&now.config)?;
+            config.extend(now.config.get(CLOUD_INIT_ID).map(|id| (CLOUD_INIT_ID.to_owned(), id.clone())));
+            Some(config)
+        };
+        match self.rewrite(project, name, |now| released(&now.config)).await {
+            Err(Error::Api { message, .. }) if message.ends_with("is forbidden") => {
+                Ok(self.rewrite(project, name, with_current_id).await?)
+            }
+            done => Ok(done?),
+        }
     }
 
     async fn forget_base(&self, InstanceId { project, name }: &InstanceId) -> Result<(), RetryReason> {
@@ -462,7 +474,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
 
     async fn find_instance(&self, project: &str, name: &str) -> Result<Option<Instance>, RetryReason> {
         match self.client.instance(project, name).await {
-            Ok(found) => Ok(Some(found.value)),
+            Ok(found) => readable(found.value).map(Some),
             Err(e) if e.is_not_found() => Ok(None),
             Err(e) => Err(e.into()),
         }

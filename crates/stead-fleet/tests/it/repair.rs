@@ -130,6 +130,17 @@ async fn a_left_over_is_removed_from_disk_and_database() {
 }
 
 #[tokio::test]
+async fn the_only_copy_of_a_stopped_instance_is_kept() {
+    let (fake, there) = (torn("btrfs"), format!("node2:{PATH}"));
+    fake.set_status("default", "c0", "Stopped");
+    let members = Members::with(&[&there]);
+    let error = repaired(&fake, &members).await.unwrap_err();
+    assert!(matches!(error, RepairError::OnlyCopy { .. }), "{error}");
+    assert_eq!(members.files(), [there.as_str()]);
+    repaired(&fake, &Members::with(&[&there, &format!("node1:{PATH}")])).await.unwrap();
+}
+
+#[tokio::test]
 async fn nothing_is_removed_on_the_wrong_machine() {
     let mut members = Members::with(&[&format!("node2:{PATH}")]);
     members.answers.insert("node2", "node1");

@@ -1,6 +1,8 @@
 //! No instance is harmed: what would be destroyed is not moved, what does not start is undone, and what could not be undone
 //! is not forgotten.
 
+mod evacuation;
+
 use crate::rebalance::{CLUSTER, planned};
 use jiff::Zoned;
 use std::{
@@ -145,14 +147,18 @@ async fn nothing_is_stopped_for_a_target_that_lacks_what_it_needs() {
     let report = report.unwrap();
     assert_eq!(report.plan.moves, []);
     let said: Vec<String> = report.plan.report.refusals.iter().map(ToString::to_string).collect();
-    assert!(said[0].contains("node2, node3: has no volume data in pool default"), "{said:?}");
+    assert!(said[0].contains("disk extra is the volume data in the local pool default"), "{said:?}");
     assert!(said[1].contains("node2, node3: has no interface br7"), "{said:?}");
     assert!(
         !fake.requests().iter().any(|r| r.contains("/state") && r.starts_with("PUT")),
         "something was stopped"
     );
-    // Where the volume is, it may go.
+    // A volume of the same name holds other data, unless the owner says that the volumes are equivalent.
     fake.put_volume(volume("node3"));
+    rebalanced(&fake, &drain("node1"), dir.path()).await;
+    assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
+    let portable = Config::from([("user.stead.portable-devices".into(), "extra".into())]);
+    fake.client().patch_instance("default", "c0", &portable, &Default::default()).await.unwrap();
     rebalanced(&fake, &drain("node1"), dir.path()).await;
     assert_eq!(at(&fake, "c0"), ("node3".into(), "Running".into()));
     assert_eq!(at(&fake, "c1"), ("node1".into(), "Running".into()));

@@ -89,7 +89,10 @@ fn a_copy_that_would_lose_something_is_not_begun() {
     assert_eq!(with("fast", |_| {}), Way::Running);
     assert!(matches!(with("plain", |_| {}), Way::Stopped(why) if why.contains("freeze")));
     assert_eq!(with("far", |_| {}), Way::Shared);
-    let losing: [fn(&mut Instance); 8] = [
+    let losing: [fn(&mut Instance); 11] = [
+        |i| drop(i.expanded_config.insert("snapshots.schedule".into(), "@hourly".into())),
+        |i| drop(i.expanded_config.insert("future.setting".into(), "1".into())),
+        |i| drop(i.expanded_devices.get_mut("root").unwrap().insert("size".into(), "1GiB".into())),
         |i| i.snapshots = Some(vec![Snapshot::default()]),
         |i| i.kind = "virtual-machine".into(),
         |i| i.name = "c".repeat(46),
@@ -192,6 +195,25 @@ async fn a_forgotten_copy_is_not_counted_and_removed() {
     client.rename_instance("default", "c0", "stead-copy-of-c1").await.unwrap();
     rebalanced(&fake, &Policy::default(), elsewhere.path()).await;
     assert_eq!(fake.names("default"), ["stead-copy-of-c1"]);
+}
+
+/// Earlier releases copied instances in projects with limits, where the engine then refuses to restore the cloud-init ID.
+#[tokio::test]
+async fn an_instance_starts_although_its_project_forbids_restoring_its_identity() {
+    let (fake, dir) = (one(), tempfile::tempdir().unwrap());
+    killed_before(&fake, dir.path(), SECOND_RENAME).await;
+    let message =
+        r#"Changing "volatile.cloud-init.instance-id" on container "c0" in project "default" is forbidden"#;
+    fake.inject(
+        Fault::Refuse { request: "PUT /1.0/instances/c0?".into(), code: 500, message: message.into() },
+        1,
+    );
+    assert!(Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await.0.is_whole());
+    let now = c0(&fake).await;
+    assert_eq!(
+        (fake.names("default").len(), &*now.status, &*now.config["boot.autostart"]),
+        (1, "Running", "true")
+    );
 }
 
 /// The request that gives the copy its name.

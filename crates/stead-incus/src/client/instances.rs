@@ -125,6 +125,10 @@ impl Client {
         let patience = OPERATION_TIMEOUT.max(timeout + Duration::from_secs(30));
         self.run(&instances::set_state(project, name, action, timeout), patience).await.map(drop)
     }
+    /// Starts an instance. Pass [`Instance::stateful`] to resume from its saved state, as the engines' own clients do.
+    pub async fn start_instance(&self, project: &str, name: &str, stateful: bool) -> Result<(), Error> {
+        self.run(&instances::start(project, name, stateful), OPERATION_TIMEOUT).await.map(drop)
+    }
     /// Deletes a stopped instance.
     pub async fn delete_instance(&self, project: &str, name: &str) -> Result<(), Error> {
         self.run(&instances::delete(project, name), OPERATION_TIMEOUT).await.map(drop)

@@ -211,7 +211,7 @@ pub enum StateAction {
     Stop,
     /// Stop it without asking.
     Kill,
-    /// Save the state of its processes and stop it; the next start resumes from that state.
+    /// Save the state of its processes and stop it; [`start`] can resume from that state.
     StopStateful,
     /// Stop and start it.
     Restart,
@@ -240,6 +240,12 @@ pub fn set_state(project: &str, name: &str, action: StateAction, timeout: Durati
     if stateful {
         body["stateful"] = true.into();
     }
+    Request::put_untagged(path(name, "/state"), &body).query("project", project)
+}
+
+/// Starts an instance. `stateful` resumes from its saved state, which a plain start discards.
+pub fn start(project: &str, name: &str, stateful: bool) -> Request {
+    let body = json!({ "action": "start", "force": false, "timeout": 0, "stateful": stateful });
     Request::put_untagged(path(name, "/state"), &body).query("project", project)
 }
 

@@ -1,37 +1,33 @@
 //! Whether an instance may leave its member, by its settings and devices.
 
 use super::Instance;
-use stead_model::instance::{Evacuation, PIN, protects};
-
-/// Devices that belong to one host: an instance with one of these cannot be moved.
-const HOST_DEVICES: [&str; 8] =
-    ["gpu", "infiniband", "pci", "tpm", "unix-block", "unix-char", "unix-hotplug", "usb"];
+use crate::mobility::{MoveRules, Tie};
+use stead_model::instance::{EVACUATE, Evacuation, PIN, is_true, protects};
 
 impl Instance {
     /// What its owner wants when its member is emptied.
     pub fn evacuation(&self) -> Evacuation {
-        Evacuation::of(self.setting("cluster.evacuate"))
+        Evacuation::of(self.setting(EVACUATE))
     }
 
-    /// Whether one of its devices belongs to its host.
+    /// Whether one of its devices belongs to its host. [`MoveRules::tie`] also checks volumes, networks and backups.
     pub fn is_tied(&self) -> bool {
-        self.expanded_devices.values().any(|d| {
-            let value = |key: &str| d.get(key).map_or("", String::as_str);
-            match value("type") {
-                "nic" => matches!(value("nictype"), "physical" | "sriov"),
-                // A directory or device of the host rather than a volume of a pool.
-                "disk" => value("pool").is_empty() && value("source").starts_with('/'),
-                other => HOST_DEVICES.contains(&other),
-            }
-        })
+        MoveRules::default().device_ties(self).any(|tie| !matches!(tie, Tie::LocalVolume { .. }))
+    }
+
+    /// The storage pool of its root disk.
+    pub fn root_pool(&self) -> Option<&str> {
+        let is = |device: &super::Config, key: &str, value: &str| device.get(key).is_some_and(|v| v == value);
+        let root = self.expanded_devices.values().find(|d| is(d, "type", "disk") && is(d, "path", "/"))?;
+        root.get("pool").map(String::as_str)
     }
 
     /// Whether it is moved live while it runs: a virtual machine that is set up for it and whose owner does not want it moved
     /// stopped.
     pub fn moves_live(&self) -> bool {
         self.kind == "virtual-machine"
-            && self.setting("migration.stateful") == Some("true")
-            && self.setting("cluster.evacuate") != Some("migrate")
+            && is_true(self.setting("migration.stateful"))
+            && !matches!(self.setting(EVACUATE), Some("migrate" | "refresh-migrate"))
     }
 
     /// Why it may not be moved at all, whatever its target. `runs`: whether it has processes.

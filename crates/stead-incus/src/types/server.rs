@@ -83,9 +83,9 @@ pub struct Project {
 }
 
 impl Project {
-    /// Whether a setting is `true`.
+    /// Whether a setting is true, in any spelling that the engines accept.
     pub fn is(&self, setting: &str) -> bool {
-        self.config.get(setting).is_some_and(|v| v == "true")
+        stead_model::instance::is_true(self.config.get(setting).map(String::as_str))
     }
     /// Whether its instances may not be on a member (internal/server/project/permissions.go, AllowClusterMember).
     pub fn excludes(&self, member: &Member) -> bool {

@@ -348,7 +348,7 @@ impl<'a> World<'a> {
         !instance.pinned
             && !harmed
             && instance.evacuation != Evacuation::Stop
-            && matches!(pin, "" | "false" | "0" | "no" | "off")
+            && matches!(pin.to_ascii_lowercase().as_str(), "" | "false" | "0" | "no" | "off")
             && instance.migration != Migration::Never
             && reachable
             && (member.schedulable != Schedulable::Manual || drained)

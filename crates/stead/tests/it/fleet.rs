@@ -1,6 +1,9 @@
 //! `stead fleet` on real clusters: a pile on one member is spread as the rules say, new instances follow, and what is
 //! killed or restarted in the middle is gone on with.
 
+mod staying;
+mod twins;
+
 use crate::{
     common::{
         Said, World, eventually,

@@ -217,7 +217,7 @@ fn preflight(f: &Fleet) {
         )))
         .unwrap();
     f.on("node1", &["ip", "link", "add", "br7", "type", "bridge"]);
-    f.create("withdata", "node1", &[]);
+    f.create("withdata", "node1", &[("user.stead.portable-devices", "data")]);
     f.create("withnic", "node1", &[]);
     let data = device(&[("type", "disk"), ("path", "/srv"), ("pool", "default"), ("source", "data")]);
     f.configure("withdata", &[], Devices::from([("data".into(), data)]));

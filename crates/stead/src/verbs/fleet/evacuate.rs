@@ -1,6 +1,6 @@
 //! `stead fleet evacuate`.
 
-use super::rebalance::result;
+use super::rebalance::{note_cleanup, result};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -9,6 +9,7 @@ use crate::{
 };
 use clap::Args;
 use stead_fleet::evacuation::{self, Evacuation, Report};
+use stead_model::text::one_line;
 use stead_placement::snapshot::MemberName;
 
 /// Move all instances off a member, for work on its host.
@@ -43,6 +44,7 @@ impl Run for Evacuate {
             if self.dry_run {
                 let waits = |who| app.output.note(who);
                 let planned = evacuation::planned(work.request(), &member, &clock, &waits).await?;
+                note_cleanup(app, &work.client).await?;
                 match self.json {
                     true => app.output.json(&planned)?,
                     false => app.output.print(table(&planned))?,
@@ -80,7 +82,7 @@ pub fn table(planned: &Evacuation) -> String {
         text += &output::table(&["INSTANCE", "FROM", "TO", "COPIES"], &rows);
     }
     for staying in &planned.staying {
-        text += &format!("{staying}\n");
+        text += &format!("{}\n", one_line(staying));
     }
     if text.is_empty() { format!("{} has no instances\n", planned.member) } else { text }
 }
@@ -95,11 +97,15 @@ pub fn conclude(app: &App, report: &Report, end: &str, json: bool) -> Result<Exi
             .iter()
             .map(|(id, why)| serde_json::json!({ "instance": id, "why": why }))
             .collect();
+        let owed: Vec<_> =
+            owed.iter().map(|(id, why)| serde_json::json!({ "instance": id, "why": why })).collect();
+        let done = report.is_done;
         app.output
-            .json(&serde_json::json!({ "done": report.is_done, "moves": moves, "staying": staying }))?;
+            .json(&serde_json::json!({ "done": done, "moves": moves, "staying": staying, "owed": owed }))?;
     } else {
-        let staying = report.staying.iter().map(|(_, text)| format!("{text}\n"));
-        let owed = owed.iter().map(|(id, why)| format!("{id} ran and is stopped: {why}\n"));
+        let staying = report.staying.iter().map(|(_, text)| format!("{}\n", one_line(text)));
+        let owed =
+            owed.iter().map(|(id, why)| format!("{} ran and is stopped: {}\n", one_line(id), one_line(why)));
         app.output.print(staying.chain(owed).chain([end.to_owned()]).collect::<String>())?;
     }
     Ok(Exit::success_if(report.is_done && owed.is_empty()))

@@ -6,7 +6,6 @@ use crate::{
     error::Result,
     member_shell::ShellArgument,
     output,
-    verbs::read_text,
 };
 use clap::{Args, ValueHint};
 use jiff::Timestamp;
@@ -19,6 +18,7 @@ use stead_fleet::{
     snapshot::Learned,
 };
 use stead_incus::Client;
+use stead_model::text::one_line;
 use stead_placement::{Plan as Planned, Policy, Snapshot, plan::Move};
 
 /// Show which instances should be moved, and why; changes nothing.
@@ -78,7 +78,7 @@ impl Run for Plan {
         let Self { how, snapshot } = self;
         let policy = how.policy(app)?;
         if let Some(file) = snapshot {
-            let (name, text) = read_text(app, &file)?;
+            let (name, text) = crate::input::read_text_within(app, &file, crate::input::MAX_LARGE_BYTES)?;
             let plan = plan::of_snapshot(&Snapshot::from_json(&name, &text)?, &policy)?;
             if !plan.moves.is_empty() {
                 app.output.note(
@@ -121,10 +121,10 @@ fn table(plan: &Planned) -> String {
     }
     let report = &plan.report;
     for refusal in &report.refusals {
-        text += &format!("{refusal}\n");
+        text += &format!("{}\n", one_line(refusal));
     }
     for finding in &report.findings {
-        text += &format!("{finding}\n");
+        text += &format!("{}\n", one_line(finding));
     }
     let i = report.imbalance;
     text += &match plan.moves.len() {

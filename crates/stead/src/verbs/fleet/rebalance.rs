@@ -19,6 +19,7 @@ use stead_fleet::{
     rebalance::{self, Event, Limits, Outcome, Outside, Report},
     window::Window,
 };
+use stead_model::text::one_line;
 use stead_placement::plan::Move;
 
 /// Move instances so that members are evenly used and every rule holds.
@@ -63,11 +64,9 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
     let policy = args.plan.policy(app)?;
     let client = args.plan.target.client(app).await?;
     if args.dry_run {
-        return plan::show(
-            app,
-            &args.plan.made(app, &client, &policy, &|who| app.output.note(who)).await?.plan,
-            args.plan.json,
-        );
+        let planned = args.plan.made(app, &client, &policy, &|who| app.output.note(who)).await?;
+        note_cleanup(app, &client).await?;
+        return plan::show(app, &planned.plan, args.plan.json);
     }
     // Without a majority nothing of what follows would be answered.
     args.plan.target.answer(app, client.members()).await?;
@@ -96,8 +95,22 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
     .await
 }
 
+/// For a dry run: names the temporary instances that the real run would delete.
+pub async fn note_cleanup(app: &App, client: &stead_incus::Client) -> Result<()> {
+    for instance in rebalance::temporary_instances(client).await? {
+        app.output.note(format!(
+            "{} is left from an interrupted move: the run deletes it, or the unused copy that has taken its name", one_line(instance)
+        ));
+    }
+    Ok(())
+}
+
 /// What happens, in a line.
 pub fn text(event: Event) -> String {
+    one_line(describe(event))
+}
+
+fn describe(event: Event) -> String {
     match event {
         Event::Begins { planned: Move { instance, from, to, .. }, resumed } => {
             let what = if resumed { "continuing to move" } else { "moving" };
@@ -174,7 +187,8 @@ fn conclude(app: &App, report: &Report, json: bool) -> Result<Exit> {
         let refusals = plan.report.refusals.iter().map(ToString::to_string);
         let findings = plan.report.findings.iter().map(ToString::to_string);
         let owed = summary.owed.iter().map(|(id, why)| format!("{id} ran and is stopped: {why}"));
-        let text: String = refusals.chain(findings).chain(owed).map(|line| line + "\n").collect();
+        let text: String =
+            refusals.chain(findings).chain(owed).map(|line| format!("{}\n", one_line(line))).collect();
         let moved = summary.moves.len() - failed - left;
         app.output.print(match summary.moves.len() {
             0 => format!("{text}nothing to move; imbalance {}\n", ratio(plan.report.imbalance.before_ppm)),

@@ -12,9 +12,10 @@ use jiff::Timestamp;
 use stead_fleet::{
     facts::{self, Asking},
     journal::{Entry, Journal},
-    repair::{Command, LeftOver, left_overs, remnants, repair, sweep},
+    repair::{Command, LeftOver, RepairError, left_overs, remnants, repair, sweep},
 };
 use stead_incus::Client;
+use stead_model::text::one_line;
 use stead_placement::snapshot::{InstanceId, MemberName};
 
 /// Remove what moves that were cut short have left on members.
@@ -74,7 +75,7 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
     let mut left = 0;
     let mut text = String::new();
     for l in &found {
-        text += &format!("{l}\n");
+        text += &format!("{}\n", one_line(l));
         let repaired = match args.dry_run {
             true => None,
             false => Some(repair(client, shell.as_ref(), &facts.fingerprint, l).await),
@@ -87,17 +88,14 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
             continue;
         }
         left += 1;
-        if let Some(Err(e)) = repaired {
-            text += &format!("not removed: {}\n", stead_os::chain(&e));
-        }
-        text += &shown(&l.member, &l.remedy());
+        text += &not_removed(repaired.and_then(Result::err), &l.member, &l.remedy());
     }
     let (copies, unsearched) = match args.names.is_empty() {
         true => remnants(client, shell.as_ref(), &facts).await,
         false => Default::default(),
     };
     for copy in &copies {
-        text += &format!("{copy}\n");
+        text += &format!("{}\n", one_line(copy));
         let swept = match args.dry_run {
             true => None,
             false => Some(sweep(client, shell.as_ref(), &facts.fingerprint, copy).await),
@@ -107,10 +105,7 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
             continue;
         }
         left += 1;
-        if let Some(Err(e)) = swept {
-            text += &format!("not removed: {}\n", stead_os::chain(&e));
-        }
-        text += &shown(&copy.member, &copy.remedy());
+        text += &not_removed(swept.and_then(Result::err), &copy.member, &copy.remedy());
     }
     for error in &unsearched {
         app.output.note(format!("warning: {}", stead_os::chain(error)));
@@ -122,11 +117,16 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
     Ok(Exit::success_if(left == 0 || args.dry_run))
 }
 
-fn shown(member: &MemberName, remedy: &[Command]) -> String {
-    let mut text = String::new();
-    if !remedy.is_empty() {
-        text = format!("on {member}, these commands remove it:\n");
+/// The commands are printed only for a dry run, or if Stead cannot run them. After a failed check they could delete live data.
+fn not_removed(error: Option<RepairError>, member: &MemberName, remedy: &[Command]) -> String {
+    let mut text = error.iter().map(|e| format!("not removed: {}\n", stead_os::chain(e))).collect::<String>();
+    let is_manual = |e: &RepairError| matches!(e, RepairError::NoShell(_) | RepairError::Driver { .. });
+    if remedy.is_empty() || !error.as_ref().is_none_or(is_manual) {
+        return text;
     }
+    text += &format!(
+        "on {member}, these commands delete it permanently, without the checks that `repair` makes:\n"
+    );
     text.extend(remedy.iter().map(|command| format!("  {command}\n")));
     text
 }

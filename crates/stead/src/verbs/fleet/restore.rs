@@ -39,7 +39,9 @@ impl Run for Restore {
                 .await?;
             let end = match report.is_done {
                 true => format!("{member} is restored\n"),
-                false => format!("{member} takes instances again, and lacks some of its own\n"),
+                false => format!(
+                    "{member} takes instances again, but some of its own are stopped or on other members\n"
+                ),
             };
             conclude(app, &report, &end, self.json)
         })

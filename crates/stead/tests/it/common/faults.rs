@@ -18,6 +18,10 @@ impl Random {
         println!("seed: STEAD_TEST_SEED={seed}");
         Self(seed)
     }
+    /// A fixed sequence, for tests that must run the same cases every time. `seed` must not be 0.
+    pub fn seeded(seed: u64) -> Self {
+        Self(seed)
+    }
     /// Below `n`.
     pub fn below(&mut self, n: u64) -> u64 {
         self.0 ^= self.0 >> 12;

@@ -4,7 +4,10 @@
 
 use super::plan::{Candidate, Id};
 use std::collections::BTreeSet;
-use stead_incus::types::{Instance, Member, Project};
+use stead_incus::{
+    mobility::MoveRules,
+    types::{Instance, Member, Project},
+};
 use stead_model::instance::{GROUP, GROUP_MODE, OOM_SKIP, ROLES, protects};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
@@ -14,6 +17,7 @@ pub fn candidates(
     instances: &[Instance],
     others: &[&Member],
     projects: &[Project],
+    rules: &MoveRules,
 ) -> Vec<Candidate> {
     let here = instances.iter().filter(|i| i.location == member && i.status == "Running");
     here.map(|i| Candidate {
@@ -22,7 +26,10 @@ pub fn candidates(
         priority: priority(i),
         started_s: started_s(i),
         uses: i.state.as_ref().map_or(0, |s| u64::try_from(s.memory.usage).unwrap_or(0)),
-        targets: targets(i, instances, others, projects),
+        targets: match rules.tie(i) {
+            Some(_) => BTreeSet::new(),
+            None => targets(i, instances, others, projects),
+        },
         live: i.moves_live(),
     })
     .collect()
@@ -51,10 +58,8 @@ fn started_s(i: &Instance) -> i64 {
 
 fn targets(i: &Instance, all: &[Instance], others: &[&Member], projects: &[Project]) -> BTreeSet<String> {
     let setting = |key| i.setting(key).filter(|v| !v.is_empty());
-    // A volume of its own may exist on this member only.
-    let has_volumes = i.expanded_devices.values().any(|d| d.contains_key("pool") && d.contains_key("source"));
     let compact = setting(GROUP).is_some() && setting(GROUP_MODE) == Some("compact");
-    if i.unmovable(true).is_some() || has_volumes || compact {
+    if i.unmovable(true).is_some() || compact {
         return BTreeSet::new();
     }
     let admits = |m: &&&Member| {
@@ -124,7 +129,7 @@ mod tests {
             Instance { status: "Stopped".into(), ..instance("idle", "a", &[]) },
             instance("elsewhere", "b", &[]),
         ];
-        let found = candidates("a", &all, &[], &[]);
+        let found = candidates("a", &all, &[], &[], &MoveRules::default());
         let said: Vec<_> = found.iter().map(|c| (c.id.name.as_str(), c.kept.is_some(), c.priority)).collect();
         let plain = (0, 0);
         let expected = [
@@ -136,6 +141,23 @@ mod tests {
         ];
         assert_eq!(said, expected);
         assert_eq!(found[4].started_s - found[0].started_s, 10);
+    }
+
+    #[test]
+    fn tied_instances_have_no_target() {
+        let with = |device: &[(&str, &str)]| Instance {
+            expanded_devices: [("d".into(), config(device))].into(),
+            ..instance("c", "a", &[])
+        };
+        let all = [
+            with(&[("type", "none")]),
+            with(&[("type", "proxy")]),
+            with(&[("type", "future")]),
+            with(&[("type", "disk"), ("pool", "local"), ("source", "data")]),
+            Instance { backups: Some(vec![Default::default()]), ..instance("c", "a", &[]) },
+        ];
+        let found = candidates("a", &all, &[&member("b", &[], &[])], &[], &MoveRules::default());
+        assert_eq!(found.iter().map(|c| c.targets.len()).collect::<Vec<_>>(), [1, 0, 0, 0, 0]);
     }
 
     #[test]
@@ -160,7 +182,7 @@ mod tests {
         let restricted = config(&[("restricted", "true"), ("restricted.cluster.groups", "east")]);
         let projects = [Project { name: "bound".into(), config: restricted, ..Project::default() }];
         let others: Vec<&Member> = members.iter().collect();
-        let found = candidates("a", &all, &others, &projects);
+        let found = candidates("a", &all, &others, &projects, &MoveRules::default());
         let said: Vec<_> = found
             .iter()
             .map(|c| format!("{}: {}", c.id, c.targets.iter().cloned().collect::<Vec<_>>().join(" ")))

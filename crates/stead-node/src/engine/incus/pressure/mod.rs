@@ -19,6 +19,7 @@ use plan::{Candidate, Climb, Facts, Id, Next, Step};
 use std::{collections::BTreeMap, future::pending, path::Path, time::Duration};
 use stead_incus::{
     Scope,
+    mobility::MoveRules,
     requests::{self, instances::Detail},
     types::{Instance, Member, Resources, Server},
 };
@@ -76,7 +77,12 @@ impl Incus {
         let all = requests::instances::list(Scope::AllProjects, detail, None).within(ASK);
         let all: Vec<Instance> = self.client.list(&all).await.map_err(engine("list instances"))?;
         let (mut members, mut projects, mut rooms) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut move_rules = MoveRules::default();
         if rules.moves {
+            let pools = self.client.storage_pools().await.map_err(engine("list storage pools"))?;
+            let networks = self.client.networks("default").await.map_err(engine("list networks"))?;
+            let gathered = MoveRules::gather(&self.client, &pools, &networks).await;
+            move_rules = gathered.map_err(engine("list storage drivers and network forwards"))?;
             members = self.client.members().await.map_err(engine("list members"))?;
             members.retain(|m| m.server_name != member && m.status == "Online");
             projects = self.client.projects().await.map_err(engine("list projects"))?;
@@ -89,7 +95,7 @@ impl Incus {
             }
         }
         let others: Vec<&Member> = members.iter().collect();
-        Ok((candidates::candidates(&member, &all, &others, &projects), rooms))
+        Ok((candidates::candidates(&member, &all, &others, &projects, &move_rules), rooms))
     }
 }
 

@@ -1,0 +1,162 @@
+//! Stops the instances that stay on an evacuated member, and starts them again when it is restored.
+//!
+//! The engine does both where it can. Stead steps in for two cases: an evacuation mode overrides `stateful-stop` and
+//! `force-stop`, and the engine's restore gives up at the first instance that fails to start. Before either step, the instances
+//! are recorded in the member's [`Note`], so that `restore` starts them even after a failure or a crash.
+
+use super::{Evacuation, EvacuationError, asking, change, listed, mark};
+use crate::{
+    note::{self, Note},
+    power,
+    snapshot::id_of,
+};
+use std::{collections::BTreeSet, time::Duration};
+use stead_incus::{
+    Client, Error, Feature, Scope,
+    mobility::MoveRules,
+    requests::{
+        cluster::{EvacuationMode, MemberAction},
+        instances::{Detail, StateAction},
+    },
+    types::{Config, Devices, Instance},
+};
+use stead_model::instance::EVACUATE;
+use stead_os::chain;
+use stead_placement::snapshot::{InstanceId, MemberName};
+
+/// Set by the engine's own evacuation on the instances that its restore moves back.
+const ORIGIN: &str = "volatile.evacuate.origin";
+
+/// How the engine is asked to evacuate a member.
+pub(super) struct Shutdown {
+    mode: Option<EvacuationMode>,
+    running: BTreeSet<InstanceId>,
+    /// Instances that Stead stops first, because `mode` would override their `cluster.evacuate`.
+    first: Vec<(InstanceId, StateAction)>,
+}
+
+impl Shutdown {
+    /// Fails if the engine would move an instance that has to stay, and has no mode to prevent it.
+    pub(super) async fn plan(client: &Client, evacuation: &Evacuation) -> Result<Self, EvacuationError> {
+        let observed = async {
+            let (pools, networks) = (client.storage_pools().await?, client.networks("default").await?);
+            let rules = MoveRules::gather(client, &pools, &networks).await?;
+            Ok((rules, client.has(Feature::EvacuationMode).await?))
+        };
+        let (rules, has_mode) = observed.await.map_err(asking("ask for the pools and networks"))?;
+        let mut staying = instances(client).await?;
+        staying.retain(|i| evacuation.staying.iter().any(|s| s.instance == id_of(i)));
+        let moved: Vec<String> =
+            staying.iter().filter(|i| !rules.engine_leaves(i)).map(|i| id_of(i).to_string()).collect();
+        if !moved.is_empty() && !has_mode {
+            return Err(EvacuationError::Unruly { member: evacuation.member.clone(), instances: moved });
+        }
+        staying.retain(power::is_running);
+        let own_action = |i: &Instance| match i.setting(EVACUATE)? {
+            "stateful-stop" => Some((id_of(i), StateAction::StopStateful)),
+            "force-stop" => Some((id_of(i), StateAction::Kill)),
+            _ => None,
+        };
+        let first: Vec<_> = staying.iter().filter_map(own_action).collect();
+        let running = staying.iter().map(id_of).collect();
+        Ok(match has_mode && (first.is_empty() || !moved.is_empty()) {
+            true => Self { mode: Some(EvacuationMode::Stop), running, first },
+            false => Self { mode: None, running, first: Vec::new() },
+        })
+    }
+
+    pub(super) async fn apply(self, client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
+        change(client, member, |now| note::with_stopped(now, |noted| noted.extend(self.running.clone())))
+            .await?;
+        for (id, action) in &self.first {
+            let stopped = client.set_instance_state(&id.project, &id.name, *action, Duration::ZERO).await;
+            stopped.map_err(|e| EvacuationError::Stop { instance: id.clone(), source: Box::new(e) })?;
+            // For the engine's own restore. Stead's restore uses the note if this fails.
+            let _ = set_last_power(client, id, "RUNNING").await;
+        }
+        let marked = mark(client, member, MemberAction::EvacuateAs(self.mode)).await;
+        marked.map_err(|e| EvacuationError::Mark { member: member.clone(), source: Box::new(e) })?;
+        let by_engine = started_by_engine(&instances(client).await?, member);
+        change(client, member, |now| {
+            note::with_stopped(now, |noted| noted.retain(|id| !by_engine.contains(id)))
+        })
+        .await
+    }
+}
+
+/// Has the engine restore a member, even if one of its instances fails to start. Call [`start_noted`] afterwards.
+pub(super) async fn restore_member(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
+    let all = instances(client).await?;
+    let is_deleted = |i: &&Instance| {
+        let returns = i.location != member.0 && i.config.get(ORIGIN) == Some(&member.0);
+        returns && i.ephemeral && power::may_run(i) && !i.moves_live()
+    };
+    let ephemeral: Vec<String> = all.iter().filter(is_deleted).map(|i| id_of(i).to_string()).collect();
+    if !ephemeral.is_empty() {
+        return Err(EvacuationError::RestoreDeletes { member: member.clone(), instances: ephemeral });
+    }
+    // A failed start can clear the engine's own record that the instance was running.
+    let waiting = started_by_engine(&all, member);
+    change(client, member, |now| note::with_stopped(now, |noted| noted.extend(waiting.clone()))).await?;
+    let restored = match mark(client, member, MemberAction::Restore).await {
+        Err(e) if e.is_refusal() && !waiting.is_empty() => restore_without_starts(client, member).await?,
+        restored => restored,
+    };
+    restored.map_err(asking("have the server restore the member"))
+}
+
+/// No instance can be started on an evacuated member, so the engine has to skip them all. The inner result is the engine's.
+async fn restore_without_starts(
+    client: &Client,
+    member: &MemberName,
+) -> Result<Result<(), Error>, EvacuationError> {
+    let waiting = started_by_engine(&instances(client).await?, member);
+    for id in &waiting {
+        // If this fails, the engine tries to start the instance, and reports the reason.
+        let _ = set_last_power(client, id, "STOPPED").await;
+    }
+    let restored = mark(client, member, MemberAction::Restore).await;
+    for id in waiting.iter().filter(|_| restored.is_err()) {
+        let _ = set_last_power(client, id, "RUNNING").await;
+    }
+    Ok(restored)
+}
+
+/// Starts the instances that a member's note lists as stopped. Returns those that fail, with the reasons; they stay in the note.
+pub(super) async fn start_noted(
+    client: &Client,
+    member: &MemberName,
+) -> Result<Vec<(InstanceId, String)>, EvacuationError> {
+    let noted = Note::of(&listed(client, member).await?).unwrap_or_default().stopped;
+    let mut stopped = instances(client).await?;
+    stopped.retain(|i| i.location == member.0 && !power::is_running(i) && noted.contains(&id_of(i)));
+    let mut failed = Vec::new();
+    for instance in &stopped {
+        let id = id_of(instance);
+        if let Err(e) = client.start_instance(&id.project, &id.name, instance.stateful).await {
+            failed.push((id, format!("it does not start: {}", chain(&e))));
+        }
+    }
+    let has_failed = |id: &InstanceId| failed.iter().any(|(failed, _)| failed == id);
+    change(client, member, |now| note::with_stopped(now, |noted| noted.retain(has_failed))).await?;
+    Ok(failed)
+}
+
+/// The instances that the engine starts when it restores a member.
+fn started_by_engine(all: &[Instance], member: &MemberName) -> BTreeSet<InstanceId> {
+    all.iter()
+        .filter(|i| i.location == member.0 && !power::is_running(i) && i.ran_last())
+        .map(id_of)
+        .collect()
+}
+
+/// The engines allow this `volatile` key to be changed even in restricted projects.
+async fn set_last_power(client: &Client, id: &InstanceId, power: &str) -> Result<(), Error> {
+    let config = Config::from([(Instance::LAST_POWER.to_owned(), power.to_owned())]);
+    client.patch_instance(&id.project, &id.name, &config, &Devices::new()).await
+}
+
+async fn instances(client: &Client) -> Result<Vec<Instance>, EvacuationError> {
+    let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await;
+    all.map_err(asking("ask for the cluster's instances"))
+}

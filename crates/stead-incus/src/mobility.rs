@@ -1,0 +1,352 @@
+//! The rules for whether an instance can leave its cluster member. Rebalancing, evacuation and moves under memory pressure
+//! all use them.
+//!
+//! They follow `CanMigrate` of each device type (`internal/server/device` in Incus, `lxd/device` in LXD) and the checks in
+//! `instance_post.go`. An unknown device type or setting value prevents the move. Does not choose or check the target.
+//!
+//! Two rules differ from the engines' evacuation:
+//! - A `bridged` or `macvlan` NIC on an unmanaged parent interface can move. The caller checks that the target has the interface.
+//! - `cluster.evacuate=migrate` overrides only network ties. Data and hardware need [`PORTABLE_DEVICES`], because a volume or
+//!   path of the same name on another member holds other data.
+
+use crate::{
+    Client, Dialect, Error, Request,
+    request::encode,
+    types::{Config, Instance, Network, StoragePool},
+};
+use serde::Deserialize;
+use std::{collections::BTreeSet, fmt, net::IpAddr};
+use stead_model::instance::{EVACUATE, Evacuation, PORTABLE_DEVICES, is_true, parse_bool};
+
+/// Device types that pass hardware of the host through.
+const HOST_DEVICES: [&str; 7] =
+    ["gpu", "infiniband", "pci", "unix-block", "unix-char", "unix-hotplug", "usb"];
+/// Disk sources that the engine generates at every start (`IsSpecialDisk`).
+const GENERATED_DISKS: [&str; 4] = ["agent:config", "cloud-init:config", "tmpfs:", "tmpfs-overlay:"];
+
+/// Why an instance cannot leave its member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Tie {
+    /// A device passes hardware of the host through.
+    Hardware {
+        /// Name of the device.
+        device: String,
+        /// Its type or NIC type.
+        kind: String,
+    },
+    /// A disk is outside the storage pools, such as a directory of the host.
+    HostPath {
+        /// Name of the device.
+        device: String,
+        /// Its `source`.
+        source: String,
+    },
+    /// A custom volume in a local pool is attached. A volume of the same name on another member is a different volume.
+    LocalVolume {
+        /// Name of the device.
+        device: String,
+        /// Name of the pool.
+        pool: String,
+        /// Name of the volume.
+        volume: String,
+    },
+    /// A proxy device or a `routed`, `ipvlan` or `p2p` NIC uses the addresses or routes of the host.
+    HostNetwork {
+        /// Name of the device.
+        device: String,
+        /// Its type or NIC type.
+        kind: String,
+    },
+    /// A forward of a bridge network, which exists on one member only, targets the instance.
+    Forward {
+        /// Name of the network.
+        network: String,
+        /// The address that the forward listens on.
+        listen_address: String,
+    },
+    /// A device has a type, NIC type or network type that these rules do not cover.
+    UnknownDevice {
+        /// Name of the device.
+        device: String,
+        /// The unknown type.
+        kind: String,
+    },
+    /// A setting that controls moves has a value that these rules do not cover.
+    UnknownValue {
+        /// The setting.
+        key: &'static str,
+        /// Its value.
+        value: String,
+    },
+    /// The names of its backups. Both engines refuse to move an instance that has any.
+    Backups(Vec<String>),
+    /// It runs, and `security.protection.start` would prevent its start on the target.
+    StartProtected,
+    /// It has `security.protection.delete`, and this server moves an instance by copying and deleting it.
+    DeleteProtected,
+}
+
+impl fmt::Display for Tie {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Hardware { device, kind } => write!(f, "device {device} ({kind}) is hardware of the host"),
+            Self::HostPath { device, source } => {
+                write!(f, "disk {device} mounts {source}, which is not in a storage pool")
+            }
+            Self::LocalVolume { device, pool, volume } => {
+                write!(f, "disk {device} is the volume {volume} in the local pool {pool}")
+            }
+            Self::HostNetwork { device, kind } => {
+                write!(f, "device {device} ({kind}) uses the addresses or routes of the host")
+            }
+            Self::Forward { network, listen_address } => {
+                write!(f, "the forward {listen_address} of network {network} targets it on this member")
+            }
+            Self::UnknownDevice { device, kind } => {
+                write!(f, "device {device} has the unknown type {kind:?}")
+            }
+            Self::UnknownValue { key, value } => write!(f, "Stead does not support {key}={value:?}"),
+            Self::Backups(names) => {
+                write!(f, "the engine does not move an instance that has backups ({})", names.join(", "))
+            }
+            Self::StartProtected => {
+                f.write_str("security.protection.start would prevent its start after a move")
+            }
+            Self::DeleteProtected => {
+                f.write_str("this version of LXD cannot move an instance with security.protection.delete")
+            }
+        }
+    }
+}
+
+/// `GET /1.0/networks/NAME/forwards`, one entry.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct Forward {
+    #[serde(skip)]
+    network: String,
+    listen_address: String,
+    location: String,
+    config: Option<Config>,
+    ports: Option<Vec<ForwardPort>>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct ForwardPort {
+    target_address: String,
+}
+
+impl Forward {
+    fn targets(&self, instance: &Instance) -> bool {
+        let mut nics =
+            instance.expanded_devices.values().filter(|d| network_of(d) == self.network).peekable();
+        if self.location != instance.location || nics.peek().is_none() {
+            return false;
+        }
+        let fixed =
+            nics.flat_map(|nic| ["ipv4.address", "ipv6.address"].map(|key| value(nic, key).to_owned()));
+        let addresses: Vec<IpAddr> =
+            fixed.chain(instance.global_addresses()).filter_map(|address| address.parse().ok()).collect();
+        let default = self.config.iter().filter_map(|config| config.get("target_address"));
+        let ports = self.ports.iter().flatten().map(|port| &port.target_address);
+        default
+            .chain(ports)
+            .filter_map(|target| target.parse().ok())
+            .any(|target| addresses.contains(&target))
+    }
+}
+
+/// The facts about a cluster that the rules depend on. The default has no shared pools and no managed networks.
+#[derive(Debug, Clone, Default)]
+pub struct MoveRules {
+    shared_pools: BTreeSet<String>,
+    networks: Vec<Network>,
+    forwards: Vec<Forward>,
+    /// See [`lxd_deletes_original`].
+    is_old_lxd: bool,
+}
+
+impl MoveRules {
+    /// Asks the server for its storage drivers and for the forwards of its bridge networks.
+    ///
+    /// # Errors
+    /// A request fails.
+    pub async fn gather(client: &Client, pools: &[StoragePool], networks: &[Network]) -> Result<Self, Error> {
+        let server = client.server_info().await?;
+        let bridges: BTreeSet<&str> =
+            networks.iter().filter(|n| n.managed && n.kind == "bridge").map(|n| n.name.as_str()).collect();
+        let mut forwards = Vec::new();
+        for bridge in bridges.into_iter().filter(|_| server.has("network_forward")) {
+            // Bridges exist only in the default project. Load balancers exist only in OVN networks, which span all members.
+            let request = Request::get(format!("/1.0/networks/{}/forwards?recursion=1", encode(bridge)));
+            let listed: Vec<Forward> = match client.list(&request).await {
+                Err(e) if e.is_not_found() => continue,
+                listed => listed?,
+            };
+            forwards
+                .extend(listed.into_iter().map(|forward| Forward { network: bridge.to_owned(), ..forward }));
+        }
+        Ok(Self {
+            shared_pools: client.shared_pools(pools).await?,
+            networks: networks.iter().filter(|n| n.managed).cloned().collect(),
+            forwards,
+            is_old_lxd: client.dialect() == Dialect::Lxd
+                && lxd_deletes_original(&server.environment.server_version),
+        })
+    }
+
+    /// Whether every member reaches the volumes of the pool with this name.
+    pub fn is_shared(&self, pool: &str) -> bool {
+        self.shared_pools.contains(pool)
+    }
+
+    /// The first reason why an instance cannot leave its member. Backups and leased addresses are only seen if the instance was
+    /// fetched with its state. [`Instance::unmovable`] covers the settings by which its owner keeps it in place.
+    pub fn tie(&self, instance: &Instance) -> Option<Tie> {
+        let forward = || {
+            let forward =
+                self.forwards.iter().find(|f| !is_told_to_migrate(instance) && f.targets(instance))?;
+            Some(Tie::Forward {
+                network: forward.network.clone(),
+                listen_address: forward.listen_address.clone(),
+            })
+        };
+        self.setting_tie(instance).or_else(|| self.device_ties(instance).next()).or_else(forward)
+    }
+
+    /// Whether the engine's own evacuation, without a mode, is certain to leave an instance on its member.
+    pub fn engine_leaves(&self, instance: &Instance) -> bool {
+        let unmanaged = |d: &Config| value(d, "type") == "nic" && self.network(network_of(d)).is_none();
+        let lacks_pool = |d: &Config| value(d, "type") == "disk" && value(d, "pool").is_empty();
+        match instance.setting(EVACUATE).unwrap_or("auto") {
+            // In LXD 5.0.2, `CanMigrate` of such a disk crashes the daemon.
+            "auto" if self.is_old_lxd && instance.expanded_devices.values().any(lacks_pool) => false,
+            "auto" => {
+                instance.expanded_devices.iter().any(|(name, device)| match self.device_tie(name, device) {
+                    Some(Tie::UnknownDevice { .. }) => false,
+                    // Newer versions of Incus move the NICs of physical networks.
+                    _ if value(device, "type") == "nic" => {
+                        value(device, "network").is_empty() && unmanaged(device)
+                    }
+                    tie => tie.is_some(),
+                })
+            }
+            value => Evacuation::parse(Some(value)) == Some(Evacuation::Stop),
+        }
+    }
+
+    fn setting_tie(&self, instance: &Instance) -> Option<Tie> {
+        let unknown = |key: &'static str, is_known: fn(&str) -> bool| {
+            let value = instance.setting(key).filter(|value| !value.is_empty() && !is_known(value))?;
+            Some(Tie::UnknownValue { key, value: value.to_owned() })
+        };
+        let is_bool = |value: &str| parse_bool(value).is_some();
+        let unknown = unknown(EVACUATE, |value| Evacuation::parse(Some(value)).is_some())
+            .or_else(|| unknown("migration.stateful", is_bool))
+            .or_else(|| unknown("security.protection.start", is_bool))
+            // LXD does not check a named target against the placement group.
+            .or_else(|| unknown("placement.group", |_| false));
+        let backups: Vec<String> = instance.backups.iter().flatten().map(|b| b.name.clone()).collect();
+        if unknown.is_some() {
+            unknown
+        } else if !backups.is_empty() {
+            Some(Tie::Backups(backups))
+        } else if instance.status != "Stopped" && is_true(instance.setting("security.protection.start")) {
+            Some(Tie::StartProtected)
+        } else if self.is_old_lxd && is_true(instance.setting("security.protection.delete")) {
+            Some(Tie::DeleteProtected)
+        } else {
+            None
+        }
+    }
+
+    /// The ties of its devices that its settings do not override.
+    pub(crate) fn device_ties<'a>(&'a self, instance: &'a Instance) -> impl Iterator<Item = Tie> + 'a {
+        instance.expanded_devices.iter().filter_map(move |(name, device)| {
+            let mut portable = instance.setting(PORTABLE_DEVICES).unwrap_or("").split(',');
+            // A dependent volume travels with its instance.
+            let follows = |tie: &Tie| matches!(tie, Tie::HostNetwork { .. }) || is_dependent(device);
+            let tie = self.device_tie(name, device)?;
+            let overridden =
+                portable.any(|listed| listed.trim() == name) || is_told_to_migrate(instance) && follows(&tie);
+            (!overridden).then_some(tie)
+        })
+    }
+
+    fn device_tie(&self, name: &str, config: &Config) -> Option<Tie> {
+        let device = name.to_owned();
+        match value(config, "type") {
+            "none" | "tpm" => None,
+            "disk" => self.disk_tie(device, config),
+            "nic" => self.nic_tie(device, config),
+            kind @ "proxy" => Some(Tie::HostNetwork { device, kind: kind.into() }),
+            kind if HOST_DEVICES.contains(&kind) => Some(Tie::Hardware { device, kind: kind.into() }),
+            kind => Some(Tie::UnknownDevice { device, kind: kind.into() }),
+        }
+    }
+
+    fn disk_tie(&self, device: String, config: &Config) -> Option<Tie> {
+        match (value(config, "pool"), value(config, "source")) {
+            _ if value(config, "path") == "/" => None,
+            ("", source) if GENERATED_DISKS.contains(&source) => None,
+            ("", source) => Some(Tie::HostPath { device, source: source.into() }),
+            (pool, _) if self.is_shared(pool) => None,
+            (pool, volume) => Some(Tie::LocalVolume { device, pool: pool.into(), volume: volume.into() }),
+        }
+    }
+
+    fn nic_tie(&self, device: String, config: &Config) -> Option<Tie> {
+        if let Some(network) = config.get("network").filter(|name| !name.is_empty()) {
+            // Projects can have networks of the same name. A missing network is found by the check of the target.
+            let mut kinds = self.networks.iter().filter(|n| n.name == *network).map(|n| n.kind.as_str());
+            return match kinds.find(|kind| !["bridge", "macvlan", "ovn", "sriov"].contains(kind))? {
+                kind @ "physical" => Some(Tie::Hardware { device, kind: format!("{kind} NIC") }),
+                kind => Some(Tie::UnknownDevice { device, kind: kind.into() }),
+            };
+        }
+        match value(config, "nictype") {
+            "bridged" | "macvlan" => None,
+            kind @ ("physical" | "sriov") => Some(Tie::Hardware { device, kind: format!("{kind} NIC") }),
+            kind @ ("ipvlan" | "p2p" | "routed") => {
+                Some(Tie::HostNetwork { device, kind: format!("{kind} NIC") })
+            }
+            kind => Some(Tie::UnknownDevice { device, kind: kind.into() }),
+        }
+    }
+
+    fn network(&self, name: &str) -> Option<&Network> {
+        self.networks.iter().find(|n| n.name == name)
+    }
+}
+
+/// Whether a disk is a volume that the engine moves together with its instance (Incus, API extension `dependent`).
+pub fn is_dependent(disk: &Config) -> bool {
+    is_true(disk.get("dependent").map(String::as_str))
+}
+
+/// Whether `cluster.evacuate` requests a move, in which case the engines skip their check of the devices.
+fn is_told_to_migrate(instance: &Instance) -> bool {
+    matches!(instance.setting(EVACUATE), Some("migrate" | "live-migrate" | "refresh-migrate"))
+}
+
+/// LXD before 5.0.3 and from 5.1 to 5.11 copies an instance and then deletes the original through its API
+/// (`instancePostClusteringMigrate`). No API extension marks the change.
+fn lxd_deletes_original(version: &str) -> bool {
+    let numbers: Vec<u32> = version.split(['.', ' ', '-']).map_while(|part| part.parse().ok()).collect();
+    let version = numbers.as_slice();
+    version < &[5, 0, 3][..] || (&[5, 1][..]..&[5, 12][..]).contains(&version)
+}
+
+/// The managed network or the interface that a NIC is attached to.
+fn network_of(nic: &Config) -> &str {
+    nic.get("network").or_else(|| nic.get("parent")).map_or("", String::as_str)
+}
+
+fn value<'a>(config: &'a Config, key: &str) -> &'a str {
+    config.get(key).map_or("", String::as_str)
+}
+
+#[cfg(test)]
+mod tests;
