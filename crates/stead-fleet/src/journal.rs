@@ -517,7 +517,7 @@ mod tests {
         fs::write(&path, [&whole[..], unknown, b"\n"].concat()).unwrap();
         let error = Journal::open(dir.path(), "f00").unwrap_err();
         assert!(stead_os::chain(&error).contains("unknown field `of`"), "{error}");
-        assert!(error.hint().unwrap().contains("another version"));
+        assert!(stead_os::chain(&error).contains("upgrade Stead") && error.hint().is_none(), "{error}");
         fs::write(&path, [&whole[..], b"{}\n"].concat()).unwrap();
         let error = Journal::open(dir.path(), "f00").unwrap_err();
         assert!(matches!(error, JournalError::Damaged { line: 2, .. }), "{error}");
