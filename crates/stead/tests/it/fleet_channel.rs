@@ -134,7 +134,10 @@ fn bad_image(f: &Fleet) {
     assert_eq!(incus(&["exec", "c2", "--", "cat", "/root/file"]).trim(), "kept");
     let settings = |instance: &stead_incus::types::Instance| {
         let mut settings = instance.writable();
-        settings.config.retain(|key, _| !key.ends_with(".host_name"));
+        // The engine rewrites these at a start, a stop or a rebuild.
+        let is_transient =
+            |key: &str| [".host_name", ".idmap.", ".last_state."].iter().any(|part| key.contains(part));
+        settings.config.retain(|key, _| !is_transient(key));
         (settings, instance.location.clone())
     };
     assert_eq!((settings(&c2()), f.instances().len()), (settings(&before), 2));
