@@ -154,7 +154,7 @@ fn an_ephemeral_instance_is_not_deleted_by_a_restart() {
     let imported = NewInstance { name: "wild".into(), ephemeral: true, ..NewInstance::default() };
     w.fake.put_instance("default", "none", &imported, true, Usage::default());
     for script in ["reboot", "reset"] {
-        let refused = w.run(script, &["wild", "7", "host"], io::empty());
+        let refused = w.run(script, &["wild", "host", "7", "host"], io::empty());
         assert!(refused.stderr.contains("which is ephemeral"), "{}", refused.stderr);
         assert_eq!(w.fake.whereabouts("default", "wild").unwrap().1, "Running");
     }
