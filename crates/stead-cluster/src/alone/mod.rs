@@ -440,7 +440,9 @@ fn of_image(
         kernel: kernel.map(|(kernel, _)| store.blob(&kernel.digest)),
         initrd: kernel.map(|(_, initrd)| store.blob(&initrd.digest)),
         stead_node: (!backend.has_kernel()).then(|| store.blob(&boot.stead_node.digest)),
-        arguments: "quiet".to_owned(),
+        arguments: format!("quiet {}", wanted.file.cmdline.as_deref().unwrap_or_default())
+            .trim_end()
+            .to_owned(),
         drives,
         node: Some((node, files)),
     })
