@@ -9,7 +9,7 @@ use crate::{ClientError, Event};
 use serde_json::{Value, json};
 use std::{io, net::SocketAddr};
 use stead_model::{
-    NodeName,
+    EngineFacts, NodeName,
     agent::{EventKind, ExecRequest, JoinTokenRequest, RemoveMemberRequest, Token},
 };
 use tokio::time::timeout;
@@ -20,6 +20,8 @@ pub(super) const NO_ROUTE: &str = "no such path in the agent API";
 const STALE_MEMBER: &str = "is a member that does not answer and still holds";
 /// Most output of a database query that is read, in bytes.
 const MAX_OUTPUT: usize = 16 << 20;
+/// `nodes.state` of an evacuated member in the engine's database.
+const EVACUATED: u8 = 2;
 const REMOVE: &str = "remove a member";
 
 /// Adds the keys of protocol 2 to a node's status. Other answers are the same in both versions.
@@ -72,6 +74,25 @@ struct MemberRows {
     names: Vec<String>,
     persistent: Vec<String>,
     ephemeral: Vec<String>,
+    stranded: Vec<Stranded>,
+}
+
+/// An instance that is still on an evacuated member.
+#[derive(Debug, PartialEq, Eq)]
+struct Stranded {
+    project: String,
+    name: String,
+    /// Whether it ran before the evacuation.
+    ran: bool,
+}
+
+impl Stranded {
+    /// Parses `PROJECT/NAME/POWER`. Names of projects and instances cannot contain slashes.
+    fn parse(cell: &str) -> Option<Self> {
+        let (project, rest) = cell.split_once('/')?;
+        let (name, power) = rest.split_once('/')?;
+        Some(Self { project: project.to_owned(), name: name.to_owned(), ran: power == "RUNNING" })
+    }
 }
 
 impl MemberRows {
@@ -83,15 +104,24 @@ impl MemberRows {
         format!(
             "SELECT 'member:' || name AS found FROM nodes WHERE {matches} UNION ALL \
              SELECT (CASE WHEN ephemeral THEN 'ephemeral:' ELSE 'persistent:' END) || instances.name \
-             FROM instances JOIN nodes ON nodes.id=instances.node_id WHERE {matches}"
+             FROM instances JOIN nodes ON nodes.id=instances.node_id WHERE {matches} UNION ALL \
+             SELECT 'stranded:' || projects.name || '/' || instances.name || '/' || COALESCE((SELECT value \
+             FROM instances_config WHERE instance_id=instances.id AND key='volatile.last_state.power'), '') \
+             FROM instances JOIN nodes ON nodes.id=instances.node_id JOIN projects ON projects.id=instances.project_id \
+             WHERE nodes.state={EVACUATED} AND ({matches})"
         )
     }
 
     fn parse(table: &str) -> Self {
-        let cells = |prefix: &str| {
+        let cells = |prefix: &str| -> Vec<String> {
             table.split_whitespace().filter_map(|cell| cell.strip_prefix(prefix)).map(str::to_owned).collect()
         };
-        Self { names: cells("member:"), persistent: cells("persistent:"), ephemeral: cells("ephemeral:") }
+        Self {
+            names: cells("member:"),
+            persistent: cells("persistent:"),
+            ephemeral: cells("ephemeral:"),
+            stranded: cells("stranded:").iter().filter_map(|cell| Stranded::parse(cell)).collect(),
+        }
     }
 
     /// The reason why an agent of protocol 2 would refuse the removal.
@@ -116,7 +146,7 @@ impl MemberRows {
 impl Client {
     /// [`Client::remove_member`] for protocol 1.
     pub(super) async fn remove_member_v1(&self, request: &RemoveMemberRequest) -> Result<(), ClientError> {
-        let rows = MemberRows::parse(&self.sql(MemberRows::query(&request.member, request.address)).await?);
+        let rows = self.member_rows(self.engine_facts().await?, request).await?;
         if let Some(why) = rows.obstacle(request) {
             return Err(ClientError::WouldLoseData { operation: REMOVE, node: self.node().clone(), why });
         }
@@ -125,7 +155,31 @@ impl Client {
             return Ok(());
         }
         let member = rows.names.first().map_or(request.member.as_str(), String::as_str);
-        self.remove_v1(member, request.force).await
+        match self.remove_v1(member, request.force).await {
+            Err(refusal @ ClientError::Status { .. }) if !request.force => {
+                if !self.take_over_stranded(request).await? {
+                    return Err(refusal);
+                }
+                self.remove_v1(member, false).await
+            }
+            result => result,
+        }
+    }
+
+    /// Moves the instances that an evacuation has only stopped to this agent's node, and starts those that ran. LXD 5.0
+    /// leaves instances behind in this way. Returns whether there were any.
+    async fn take_over_stranded(&self, request: &RemoveMemberRequest) -> Result<bool, ClientError> {
+        let engine = self.engine_facts().await?;
+        let stranded = self.member_rows(engine, request).await?.stranded;
+        let client = engine.client_token.first().copied().unwrap_or_default();
+        for Stranded { project, name, ran } in &stranded {
+            let (project, target) = (format!("--project={project}"), format!("--target={}", self.node()));
+            self.run("move an instance", &[client, "move", name, &project, &target]).await?;
+            if *ran {
+                self.run("start a moved instance", &[client, "start", name, &project]).await?;
+            }
+        }
+        Ok(!stranded.is_empty())
     }
 
     /// [`Client::join_token`] with `replaces`, for protocol 1.
@@ -145,12 +199,24 @@ impl Client {
         self.post_empty(REMOVE, "/v1/engine/remove", &request, self.timeouts.engine).await
     }
 
+    async fn engine_facts(&self) -> Result<&'static EngineFacts, ClientError> {
+        self.engine().await?.kind.facts().ok_or_else(|| self.protocol(REMOVE, "the node has no engine"))
+    }
+
     /// Queries the engine's global database with the engine's own command on the node.
-    async fn sql(&self, query: String) -> Result<String, ClientError> {
-        let operation = "query the engine's database";
-        let kind = self.engine().await?.kind;
-        let facts = kind.facts().ok_or_else(|| self.protocol(operation, "the node has no engine"))?;
-        let command = facts.sql.iter().map(ToString::to_string).chain([query]).collect();
+    async fn member_rows(
+        &self,
+        engine: &EngineFacts,
+        request: &RemoveMemberRequest,
+    ) -> Result<MemberRows, ClientError> {
+        let query = MemberRows::query(&request.member, request.address);
+        let table = self.run("query the engine's database", &[engine.sql, &[&query]].concat()).await?;
+        Ok(MemberRows::parse(&table))
+    }
+
+    /// Runs a command on the node and returns its standard output.
+    async fn run(&self, operation: &'static str, command: &[&str]) -> Result<String, ClientError> {
+        let command = command.iter().map(ToString::to_string).collect();
         let request = ExecRequest { command, environment: Default::default(), cwd: None, tty: None };
         let (mut input, mut output) = self.exec(&request).await?.split();
         let read = async {
@@ -226,6 +292,14 @@ mod tests {
             complete_status(&mut answer);
             assert_eq!(answer, original);
         }
+    }
+
+    #[test]
+    fn instances_that_an_evacuation_left_behind_are_found() {
+        let rows = MemberRows::parse("| stranded:web/c1/RUNNING |\n| stranded:default/c2/ |\n");
+        let found: Vec<_> =
+            rows.stranded.iter().map(|i| (i.project.as_str(), i.name.as_str(), i.ran)).collect();
+        assert_eq!(found, [("web", "c1", true), ("default", "c2", false)]);
     }
 
     #[test]
