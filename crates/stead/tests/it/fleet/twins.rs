@@ -352,7 +352,9 @@ fn compare(f: &Fleet, specs: &[Spec]) -> (Vec<String>, usize) {
     let before: Vec<Facts> = twins.iter().map(observe_before).collect();
 
     twins.iter().step_by(2).for_each(Twin::move_with_engine);
-    let drain = f.w.file("drain", "drain: [node1]\n");
+    // All twins must fit on one member, however few CPUs the host has.
+    let policy = "drain: [node1]\novercommit_percent: { memory: 1000, cpu: 10000, disk: 1000 }\n";
+    let drain = f.w.file("drain", policy);
     let said = f.w.stead(&["fleet", "rebalance", "--cluster", f.name, "--policy", &drain, "--at-once", "2"]);
     println!("{}{}", said.stderr, said.stdout);
     assert_eq!(said.code, 0, "{specs:#?}");
