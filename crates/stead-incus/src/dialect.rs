@@ -28,6 +28,24 @@ impl Dialect {
             Self::Lxd => &EngineFacts::LXD,
         }
     }
+    /// The engine's state directory.
+    #[deprecated = "use `facts().directory`"]
+    pub fn directory(self) -> &'static str {
+        self.facts().directory
+    }
+    /// The possible paths of the engine's unix socket, most likely first.
+    #[deprecated = "use `facts().sockets`"]
+    pub fn sockets(self) -> &'static [&'static str] {
+        self.facts().sockets
+    }
+    /// The field of `POST /1.0/certificates` that carries a trust token.
+    #[deprecated = "use `requests::certificates::add_own`, which works for both engines"]
+    pub fn trust_token_field(self) -> &'static str {
+        match self {
+            Self::Incus => "trust_token",
+            Self::Lxd => "password",
+        }
+    }
     /// The program of the engine's stock client.
     pub fn client(self) -> &'static str {
         match self {

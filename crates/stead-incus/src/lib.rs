@@ -53,6 +53,8 @@ pub use client::{Client, Greeting, Operation};
 pub use dialect::Dialect;
 pub use envelope::Envelope;
 pub use error::Error;
+#[allow(deprecated)]
+pub use events::Told;
 pub use events::{Delivery, EventFilter, Events};
 pub use exec::{Exec, ExecDone, Printed};
 pub use feature::Feature;

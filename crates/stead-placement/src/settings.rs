@@ -51,6 +51,10 @@ pub struct InstanceSettings {
     pub bad: Vec<(&'static str, String)>,
 }
 
+/// The former name of [`InstanceSettings`].
+#[deprecated = "renamed to `InstanceSettings`"]
+pub type Wishes = InstanceSettings;
+
 impl InstanceSettings {
     /// Parses a workload's settings. An invalid value is recorded and not an error, because engines accept any value of
     /// `user.*` keys.
