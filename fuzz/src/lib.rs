@@ -13,7 +13,7 @@ use stead_agent::{
     frame::{self, Frame},
 };
 use stead_fleet::{
-    database::Log,
+    database::{Log, replay::replay, sqlite::Database},
     health::look::{age_in_message, ages_in_table},
     note::Note,
     upgrade::kernel::Kernels,
@@ -538,6 +538,14 @@ pub fn fleet_answers(data: &[u8]) {
     log.add("open-1", data).unwrap();
     // An entry has 24 bytes at least.
     assert!(log.end().unwrap().is_none_or(|end| end.entry <= data.len() as u64 / 16));
+    // The same bytes as a raft log, as a raft snapshot, and as the pages of an SQLite file.
+    for names in [&["open-1"][..], &["snapshot-1-1-1", "snapshot-1-1-1.meta"]] {
+        let files = names.iter().map(|name| ((*name).to_owned(), data.to_vec())).collect();
+        let _ = replay(&files).and_then(|database| database.select("nodes", &["id", "name"]));
+    }
+    let mut database = Database::default();
+    (1..).zip(data.chunks(512)).for_each(|(number, page)| database.write_page(number, page));
+    let _ = database.select("nodes", &["id", "name"]);
     let text = String::from_utf8_lossy(data);
     let ages = ages_in_table(&text);
     assert!(ages.len() <= text.lines().count());

@@ -133,6 +133,8 @@ fn decompress(frame: &[u8]) -> Option<Vec<u8>> {
     let (content_size, dictionary_id, block_checksum) = (optional(8, 8), optional(1, 4), optional(16, 4));
     let mut rest = frame.get(7 + content_size + dictionary_id..)?;
     let mut content = Vec::new();
+    // The second byte of the descriptor gives the largest block size: 64 KiB to 4 MiB.
+    let mut buffer = vec![0; 1 << (8 + 2 * ((frame.get(5)? >> 4) & 7))];
     while content.len() <= MAX_BYTES {
         let header = short(rest, 0)?;
         if header == 0 {
@@ -142,37 +144,13 @@ fn decompress(frame: &[u8]) -> Option<Vec<u8>> {
         if header >> 31 == 1 {
             content.extend_from_slice(block);
         } else {
-            decompress_block(block, &mut content)?;
+            // A block may refer to earlier blocks.
+            let size = lz4_flex::block::decompress_into_with_dict(block, &mut buffer, &content).ok()?;
+            content.extend_from_slice(&buffer[..size]);
         }
         rest = after.get(block_checksum..)?;
     }
     None
-}
-
-/// Appends an LZ4 block (`doc/lz4_Block_format.md`) to `content`, whose earlier blocks it may refer to.
-fn decompress_block(mut block: &[u8], content: &mut Vec<u8>) -> Option<()> {
-    let length = |nibble: u8, block: &mut &[u8]| {
-        let (mut length, mut more) = (usize::from(nibble), nibble == 15);
-        while more {
-            let byte = *block.split_off_first()?;
-            (length, more) = (length + usize::from(byte), byte == 255);
-        }
-        Some(length)
-    };
-    loop {
-        let token = *block.split_off_first()?;
-        let literals = length(token >> 4, &mut block)?;
-        content.extend_from_slice(block.split_off(..literals)?);
-        if block.is_empty() {
-            return Some(());
-        }
-        let offset = usize::from(u16::from_le_bytes(block.split_off(..2)?.try_into().ok()?));
-        let size = 4 + length(token & 15, &mut block)?;
-        let start =
-            content.len().checked_sub(offset).filter(|_| offset > 0 && content.len() + size <= MAX_BYTES)?;
-        // A match may overlap the bytes that it produces.
-        (start..start + size).for_each(|at| content.push(content[at]));
-    }
 }
 
 #[cfg(test)]
@@ -206,7 +184,6 @@ mod tests {
         ) {
             let mut database = Database::default();
             let _ = decompress(&bytes);
-            let _ = decompress_block(&bytes, &mut Vec::new());
             let _ = apply(&mut database, RAFT_COMMAND, &[&[1, 2][..], &bytes].concat());
             prop_assert!(restore(&mut database, &[&SNAPSHOT_FORMAT.to_le_bytes()[..], &bytes].concat()).is_none());
         }
