@@ -80,23 +80,6 @@ impl ClusterSpec {
         }
         found.0
     }
-
-    /// The keys that apply to virtual machines and namespaces, and have no effect on bare metal.
-    pub fn unused_on_bare_metal(&self) -> Vec<UnusedKey> {
-        let mut found = Found::default();
-        let reason = "bare-metal nodes are not on a network of this host";
-        found.when(!self.publish.is_empty(), "publish", reason);
-        found.when(!self.faults.is_empty(), "faults", reason);
-        let nodes = self.resolve();
-        let reason = "it does not apply to bare metal";
-        found.when(nodes.iter().any(|node| node.backend != BackendChoice::Auto), "machine.backend", reason);
-        found.when(nodes.iter().any(|node| node.cpus.is_some()), "machine.cpus", reason);
-        found.when(nodes.iter().any(|node| node.memory.is_some()), "machine.memory", reason);
-        found.when(nodes.iter().any(|node| node.fork == Some(true)), "machine.fork", reason);
-        let has_arguments = nodes.iter().any(|node| !node.kernel_arguments.is_empty());
-        found.when(has_arguments, "machine.kernel_arguments", "pass them to `stead serve` with --cmdline");
-        found.0
-    }
 }
 
 impl MachineFile {
@@ -135,7 +118,6 @@ mod tests {
         let yaml = "name: a\nimage: a\nnodes: [{name: a}]\nroles: {node: {first: 9}}\nmachine: {cpus: 2}\n";
         let cluster = ClusterSpec::from_yaml("c", yaml).unwrap();
         assert_eq!(keys(cluster.unused_keys()), ["roles.node.first"]);
-        assert_eq!(keys(cluster.unused_on_bare_metal()), ["machine.cpus"]);
         let machine = MachineFile::from_yaml("m", "image: a\nkeep_size: 1GiB\ncmdline: a\n").unwrap();
         assert_eq!(keys(machine.unused_keys(false)), ["keep_size"]);
         assert!(machine.unused_keys(true).is_empty());
