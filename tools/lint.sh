@@ -13,5 +13,7 @@ echo "lint: bash -n"
 for script in .ci/run tools/*.sh bench/*.sh; do
   bash -n "$script"
 done
+echo "lint: shellcheck"
+git ls-files '*.sh' | { grep -vxFf tools/shellcheck-exempt.txt || true; } | xargs --no-run-if-empty shellcheck
 echo "lint: cargo clippy -D warnings"
 cargo clippy --locked --quiet --profile "${PROFILE:-dev}" --workspace --all-targets -- -D warnings
