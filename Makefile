@@ -12,7 +12,7 @@ CARGO ?= cargo
 
 # Beginnings of the names of the tests that do more for `make faults`.
 FAULTS := stead-node::it::engine:: stead-pod::lan::tests::a_pod_has_more $(addprefix stead::it::, \
-	kill:: machine_here:: machine_faults:: devices:: qemu::forks_ qemu::a_node_short metal:: labs::routers_with remote:: \
+	engines::state::faults_ kill:: machine_here:: machine_faults:: devices:: qemu::forks_ qemu::a_node_short metal:: labs::routers_with remote:: releases:: \
 	fleet:: fleet_faults:: fleet_sysctl::a_node fleet_versions:: fleet_upgrade:: provision:: \
 	kubernetes::faults:: kubernetes::pods:: pod::a_pod_ one::majority:: one::disks_of_every_kind)
 
@@ -82,7 +82,7 @@ bench: $(if $(filter ci placement,$(ONLY)),,deps) build ## the table of docs/ben
 fuzz: ## each fuzz target for FUZZ_SECONDS (30) seconds, on nightly
 	@tools/fuzz.sh $(FUZZ_SECONDS)
 
-lint: ## cargo fmt --check, clippy without warnings, bash -n
+lint: ## cargo fmt --check, clippy without warnings, bash -n, shellcheck
 	@tools/lint.sh
 
 deny: ## licences, sources and banned crates, by cargo-deny

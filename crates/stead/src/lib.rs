@@ -45,6 +45,11 @@ pub fn main() -> ExitCode {
     })
 }
 
+/// The definition of the command line, with all commands and flags.
+pub fn command() -> clap::Command {
+    <cli::Cli as clap::CommandFactory>::command()
+}
+
 /// Runs a command line, whose first word is the program's name, and gives the exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, output: Output) -> u8 {
     let arguments: Vec<OsString> = arguments.into_iter().collect();

@@ -65,6 +65,8 @@ fn usual(tier: Tier) -> Rule {
 /// OpenNebula driver could not distinguish its own from another's.
 const TABLE: &[(&str, Tier, Option<&str>)] = &[
     ("stead::it::cli::", Tier::Files, None),
+    ("stead::it::interface::output::", Tier::Engine, None),
+    ("stead::it::interface::", Tier::Files, None),
     ("stead::it::chart::", Tier::Files, None),
     ("stead::it::base_cluster::", Tier::Host, None),
     ("stead::it::surroundings::", Tier::Host, None),

@@ -2,4 +2,5 @@
 
 mod dependencies;
 mod fuzz_seeds;
+mod interface;
 mod seams;

@@ -15,6 +15,7 @@ mod fleet_sysctl;
 mod fleet_unharmed;
 mod fleet_upgrade;
 mod fleet_versions;
+mod interface;
 mod kernel;
 mod kill;
 mod kubernetes;

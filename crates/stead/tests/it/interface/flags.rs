@@ -1,0 +1,62 @@
+//! Commands and flags. A line is `COMMAND`, `COMMAND --FLAG` or `COMMAND --FLAG=`, where `=` marks a flag that takes a value.
+
+use std::collections::BTreeSet;
+use stead_testkit::released::{Recording, assert_only_grows};
+
+/// From the parser's definition, which includes hidden aliases.
+fn defined(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
+    all.insert(words.to_owned());
+    for argument in command.get_arguments() {
+        let long = argument.get_long().into_iter().chain(argument.get_all_aliases().unwrap_or_default());
+        let short =
+            argument.get_short().into_iter().chain(argument.get_all_short_aliases().unwrap_or_default());
+        let values = argument.get_num_args().expect("the command is built");
+        for flag in long.map(|name| format!("--{name}")).chain(short.map(|name| format!("-{name}"))) {
+            all.extend((values.min_values() == 0).then(|| format!("{words} {flag}")));
+            all.extend(values.takes_values().then(|| format!("{words} {flag}=")));
+        }
+    }
+    for subcommand in command.get_subcommands() {
+        for name in subcommand.get_all_aliases().chain([subcommand.get_name()]) {
+            defined(subcommand, &format!("{words} {name}"), all);
+        }
+    }
+}
+
+/// From the help of a released binary.
+fn documented(words: &str, all: &mut BTreeSet<String>) {
+    all.insert(words.to_owned());
+    let help = super::stead().args(words.split(' ').skip(1)).arg("--help").output().unwrap();
+    let help = String::from_utf8(help.stdout).unwrap();
+    let section = |title: &str| help.split_once(title).map_or("", |(_, rest)| rest);
+    for line in help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --")) {
+        let usage = line.trim_start().split("  ").next().unwrap();
+        let value = if usage.contains('<') { "=" } else { "" };
+        let names = usage.split([' ', ',', '[', '=']).filter(|word| word.starts_with('-'));
+        let names = names.map(|flag| flag.trim_end_matches('.'));
+        // Every command has these.
+        let own = names.filter(|flag| {
+            words == "stead" || !["-h", "--help", "-V", "--version", "--state-dir"].contains(flag)
+        });
+        all.extend(own.map(|flag| format!("{words} {flag}{value}")));
+    }
+    for line in section("\nCommands:\n").lines().take_while(|line| !line.is_empty()) {
+        let name = line[2..].split(' ').next().unwrap();
+        if !name.is_empty() && name != "help" {
+            documented(&format!("{words} {name}"), all);
+        }
+    }
+}
+
+#[test]
+fn commands_and_flags_only_grow() {
+    let mut all = BTreeSet::new();
+    if Recording::requested().is_some() {
+        documented("stead", &mut all);
+    } else {
+        let mut command = stead::command();
+        command.build();
+        defined(&command, "stead", &mut all);
+    }
+    assert_only_grows("flags", &all);
+}

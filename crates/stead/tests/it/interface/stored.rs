@@ -1,0 +1,133 @@
+//! Documents that releases stored open without loss, and those of a newer release are refused and left unchanged.
+//!
+//! Formats whose types are private are tested beside those types, with the same fixtures.
+
+use crate::common::{Said, said};
+use serde_json::Value;
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    process::Stdio,
+};
+use stead_fleet::journal::{Entry, Journal};
+use stead_model::format;
+use stead_testkit::released::{assert_opens, fixtures};
+
+#[test]
+fn state_of_clusters_opens() {
+    assert_opens::<stead_cluster::Record>("cluster.");
+    assert_opens::<stead_agent::Identity>("identity.");
+    assert_opens::<stead_machine::network::HostNetworkSpec>("network-spec.");
+    assert_opens::<stead_machine::network::NetworkState>("network-state.");
+    assert_opens::<stead_machine::MachineSpec>("node-machine.");
+    assert_opens::<stead_machine::MachineState>("node-state.");
+    assert_opens::<stead_model::NodeSpec>("node-spec.");
+    assert_opens::<stead_model::Manifest>("image-manifest.");
+}
+
+#[test]
+fn state_of_standalone_machines_opens() {
+    assert_opens::<stead_cluster::alone::detached::Request>("standalone-request.");
+    assert_opens::<stead_machine::vm::VmSpec>("standalone-machine.");
+}
+
+#[test]
+fn state_of_fleets_opens() {
+    assert_opens::<stead_fleet::remote::Remote>("remote.");
+    assert_opens::<stead_incus::quorum::Known>("fleet-members.");
+    assert_opens::<stead_fleet::backup::Manifest>("backup-manifest.");
+}
+
+#[test]
+fn an_interrupted_rebalance_is_resumed_from_its_journal() {
+    for (path, text) in fixtures("fleet-journal.") {
+        let entries: Vec<Entry> = text.lines().map(|line| format::decode(line).unwrap()).collect();
+        let Entry::Run { cluster, plan, .. } = &entries[0] else { panic!("{}", path.display()) };
+        let begun = entries.iter().position(|entry| matches!(entry, Entry::Begun { .. })).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let head: String = text.split_inclusive('\n').take(begun + 1).collect();
+        fs::write(directory.path().join(format!("{cluster}.journal")), head).unwrap();
+        let (_, past) = Journal::open(directory.path(), cluster).unwrap();
+        assert_eq!(past.unfinished.len(), 1, "{}", path.display());
+        assert_eq!(past.unfinished[0].planned, plan.moves[0]);
+        assert_eq!(past.unfinished[0].power, stead_fleet::power::Power::Stopped);
+    }
+}
+
+#[test]
+fn snapshots_can_be_planned() {
+    for (path, _) in fixtures("snapshot.") {
+        let state = tempfile::tempdir().unwrap();
+        let said = run(state.path(), &["fleet", "plan", "--snapshot", path.to_str().unwrap(), "--json"]);
+        assert_eq!(said.code, 0, "{}", said.stderr);
+    }
+}
+
+fn run(state: &Path, arguments: &[&str]) -> Said {
+    said(super::stead().arg("--state-dir").arg(state).args(arguments).stdin(Stdio::null()).output().unwrap())
+}
+
+/// The content of all files below a directory, except locks.
+fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut all = BTreeMap::new();
+    for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            all.extend(contents(&path));
+        } else if !path.file_name().unwrap().to_string_lossy().contains("lock") {
+            all.insert(path.clone(), fs::read(path).unwrap());
+        }
+    }
+    all
+}
+
+#[test]
+fn a_cluster_of_a_newer_release_is_refused_and_not_changed() {
+    if stead_testkit::host::lacks_root_or_programs(
+        "a_cluster_of_a_newer_release_is_refused_and_not_changed",
+        &[],
+    ) {
+        return;
+    }
+    let files = [
+        ("cluster.", "cluster.json"),
+        ("identity.", "pki/operator.json"),
+        ("network-spec.", "network/network.json"),
+        ("node-machine.", "nodes/node1/machine.json"),
+        ("node-spec.", "nodes/node1/spec/node.json"),
+    ];
+    for (newer, _) in files {
+        for (key, value) in [("schema", 99), ("added_later", 1)] {
+            let state = tempfile::tempdir().unwrap();
+            // Not the name in the fixtures, which a cluster of another test has.
+            let name = "newer";
+            for (fixture, path) in files {
+                let text = fixtures(fixture).remove(0).1.replace("released", name);
+                let mut document: Value = serde_json::from_str(&text).unwrap();
+                if fixture == newer {
+                    document[key] = value.into();
+                }
+                let path = state.path().join("clusters").join(name).join(path);
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                fs::write(path, document.to_string()).unwrap();
+            }
+            let before = contents(state.path());
+            for command in [
+                &["status", name][..],
+                &["down", name],
+                &["scale", name, "1"],
+                &["stop", name, "node1"],
+                &["start", name, "node1"],
+            ] {
+                let said = run(state.path(), command);
+                let context = format!("{command:?} with {key} in {newer}: {}", said.stderr);
+                assert_eq!(said.code, 1, "{context}");
+                assert!(
+                    said.stderr.contains("upgrade Stead") && !said.stderr.contains("stead down"),
+                    "{context}"
+                );
+                assert!(contents(state.path()) == before, "{context}");
+            }
+        }
+    }
+}
