@@ -556,7 +556,7 @@ pub fn fleet_answers(data: &[u8]) {
         assert!(!same.is_outdated());
     }
     let config = [(stead_fleet::note::KEY.to_owned(), text.into_owned())].into();
-    let _ = Note::of(&Member { config, ..Member::default() });
+    let _ = Note::read(&Member { config, ..Member::default() });
 }
 
 /// A metrics text is refused with the number of the bad line, or each of its lines is a sample or a comment.
