@@ -179,7 +179,8 @@ impl Twin<'_> {
         // A restricted project forbids these.
         let allowed = |key: &str| {
             spec.project != "restricted"
-                || !["raw.lxc", "security.privileged", "security.nesting"].contains(&key)
+                || !["boot.host_shutdown_timeout", "raw.lxc", "security.privileged", "security.nesting"]
+                    .contains(&key)
         };
         let config: BTreeMap<_, _> = spec.settings.iter().copied().filter(|(key, _)| allowed(key)).collect();
         let body = json!({ "name": name, "description": "a twin", "profiles": spec.profiles, "config": config,
