@@ -126,6 +126,8 @@ impl BareCluster {
         }
         let store = host.store()?;
         let (image, manifest) = store.manifest(&spec.image)?;
+        crate::compat::ImageNode::read(&store, &manifest)?
+            .require(stead_model::node::NodeRevision::SECOND, "bare metal")?;
         let engine = spec.engine_kind().unwrap_or(manifest.engine);
         if !engine.is_none() && engine != manifest.engine {
             return refused(format!(

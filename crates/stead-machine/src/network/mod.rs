@@ -233,6 +233,7 @@ pub fn refuse_newer(dir: &Path) -> Result<(), NetworkError> {
         }
     }
     read::<HostNetworkSpec>(&dir.join("network.json"))?;
+    read::<nat::Plan>(&dir.join("nat.json"))?;
     read::<faults::Schedule>(&dir.join("faults.json"))?;
     read::<Plain<BTreeMap<String, SocketAddr>>>(&dir.join("ports.json"))?;
     match read::<NetworkState>(&dir.join("state.json"))? {

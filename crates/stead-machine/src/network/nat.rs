@@ -70,7 +70,7 @@ pub enum NatError {
 
 /// What was chosen; kept as `<dir>/nat.json` so that `down` knows what to remove.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Plan {
+pub(super) struct Plan {
     link: String,
     table: String,
     v4: Ipv4Net,
@@ -425,6 +425,11 @@ fn stop_forwarding() -> Result<(), NatError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn plans_of_earlier_releases_open() {
+        stead_testkit::released::assert_opens::<Plan>("nat.");
+    }
 
     #[test]
     fn candidates_lie_in_shared_space_and_differ() {

@@ -35,6 +35,8 @@ fn state_of_standalone_machines_opens() {
 #[test]
 fn state_of_fleets_opens() {
     assert_opens::<stead_fleet::remote::Remote>("remote.");
+    assert_opens::<stead_fleet::note::Note>("evacuation.");
+    assert_opens::<stead_fleet::channel::record::Record>("channel.");
     assert_opens::<stead_incus::quorum::Known>("fleet-members.");
     assert_opens::<stead_fleet::backup::Manifest>("backup-manifest.");
 }
