@@ -33,7 +33,7 @@ use crate::{
 use order::Order;
 use std::collections::BTreeSet;
 use stead_model::{
-    EngineKind, NodeName,
+    NodeName,
     agent::{EngineState, NodePhase},
     cluster::DATA_SERIAL,
     kubernetes::TaintEffect,
@@ -146,7 +146,7 @@ impl<'a> Check<'a> {
     /// Whether a member of Incus or LXD runs with its state in memory, and gets a data disk at its next start.
     fn must_save(&self, want: &DesiredNode) -> bool {
         let node = &want.machine.name;
-        matches!(self.desired.engine, EngineKind::Incus | EngineKind::Lxd)
+        stead_incus::Dialect::of(self.desired.engine).is_some()
             && want.machine.disks.iter().any(|disk| disk.serial == DATA_SERIAL)
             && self.recorded(node)
             && self.is_there(node)

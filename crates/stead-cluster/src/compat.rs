@@ -79,11 +79,7 @@ impl ImageNode {
         if forks {
             self.require(NodeRevision::SECOND, "`fork`")?;
         }
-        match backend {
-            Backend::Namespace | Backend::Qemu => Ok(()),
-            Backend::Firecracker => self.require(NodeRevision::SECOND, "the firecracker backend"),
-            Backend::Incus => self.require(NodeRevision::SECOND, "the incus backend"),
-        }
+        backend.later_feature().map_or(Ok(()), |feature| self.require(NodeRevision::SECOND, feature))
     }
 }
 

@@ -90,6 +90,20 @@ impl Backend {
         }
     }
 
+    /// Whether its rate limits accept a one-time burst.
+    pub fn supports_bursts(self) -> bool {
+        self == Self::Firecracker
+    }
+
+    /// Its name as a feature, if images of the first release cannot run on it.
+    pub fn later_feature(self) -> Option<&'static str> {
+        match self {
+            Self::Namespace | Self::Qemu => None,
+            Self::Firecracker => Some("the firecracker backend"),
+            Self::Incus => Some("the incus backend"),
+        }
+    }
+
     /// Whether its machines run on other hosts, those of [`MachineDefaults::remote`].
     pub fn is_remote(self) -> bool {
         self == Self::Incus

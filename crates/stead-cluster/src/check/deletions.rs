@@ -6,7 +6,7 @@ use crate::{
     plan::{Action, Deletion, DeletionKind, Plan},
 };
 use std::collections::BTreeSet;
-use stead_model::{EngineKind, NodeName};
+use stead_model::NodeName;
 
 pub(super) fn check(plan: &Plan, observed: &Observed) -> Result<(), Flaw> {
     let (mut deleted, mut joining, mut replaced) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
@@ -31,7 +31,7 @@ pub(super) fn check(plan: &Plan, observed: &Observed) -> Result<(), Flaw> {
     for (node, seen) in observed.nodes.iter().filter(|(node, _)| deleted.contains(node)) {
         expected.extend(seen.disks(node));
     }
-    if matches!(plan.engine, EngineKind::Incus | EngineKind::Lxd) {
+    if stead_incus::Dialect::of(plan.engine).is_some() {
         for node in observed.members.iter().filter(loses_instances) {
             let Some(records) = &observed.records else {
                 let name = plan.engine.to_string();

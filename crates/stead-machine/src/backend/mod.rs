@@ -376,9 +376,9 @@ pub(crate) mod tests {
         for backend in ALL {
             let ours = profile(*backend).patience;
             assert!(ours.agent < ours.running && ours.running < EMULATED.running);
-            for accelerator in [None, Some(Accelerator::Kvm)] {
-                assert_eq!(patience(*backend, accelerator), ours);
-            }
+            assert_eq!(patience(*backend, Some(Accelerator::Kvm)), ours);
+            // QEMU without a recorded accelerator may be emulating.
+            assert_eq!(patience(*backend, None), if *backend == Backend::Qemu { EMULATED } else { ours });
             assert_eq!(patience(*backend, Some(Accelerator::Tcg)), EMULATED);
         }
     }

@@ -4,7 +4,7 @@
 
 use crate::{
     ClusterSpec, MachineFile, Recipe,
-    cluster::{Backend, BackendChoice, Nodes},
+    cluster::{BackendChoice, Nodes},
     machine::RngWord,
     recipe::RecipeKind,
 };
@@ -86,7 +86,6 @@ impl MachineFile {
     /// The keys that have no effect on this machine. A `detached` machine always has a file that keeps its changes.
     pub fn unused_keys(&self, detached: bool) -> Vec<UnusedKey> {
         let mut found = Found::default();
-        let backend = self.backend.or(Backend::Qemu);
         let shares_kernel = matches!(self.backend, BackendChoice::Fixed(backend) if !backend.has_kernel());
         found.when(shares_kernel && self.cmdline.is_some(), "cmdline", "this backend uses the host's kernel");
         let is_unused = self.keep_size.is_some() && self.keep.is_none() && !detached;
@@ -97,7 +96,8 @@ impl MachineFile {
         let is_unused = self.metadata.is_none() && nics.iter().any(|nic| nic.has_metadata);
         found.when(is_unused, "nics", "/allow-mmds requires `metadata`");
         let has_burst = matches!(self.rng, Some(RngWord::Limited(rate)) if rate.burst > 0);
-        found.when(backend == Backend::Qemu && has_burst, "rng", "QEMU does not support a burst after `+`");
+        let bursts = matches!(self.backend, BackendChoice::Fixed(backend) if backend.supports_bursts());
+        found.when(has_burst && !bursts, "rng", "only Firecracker supports a burst after `+`");
         found.0
     }
 }

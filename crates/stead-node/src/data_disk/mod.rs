@@ -11,7 +11,7 @@ pub use scan::{STORED_SPEC, Scanner};
 
 use crate::{
     blocking::blocking,
-    disks::{self, BY_SERIAL},
+    disks::{self, BY_SERIAL, RESERVED},
     files, hardware,
     reaper::Reaper,
     state::BootState,
@@ -33,8 +33,6 @@ use stead_model::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Lists the devices that no rule may take as "the first blank disk", one on each line.
-const RESERVED: &str = "/run/stead/reserved-disks";
 
 /// The disk arguments of the running kernel.
 ///
@@ -60,11 +58,6 @@ pub fn data_rule(rules: &[DiskRule]) -> Option<&DiskRule> {
     let by_serial =
         rules.iter().find(|rule| matches!(&rule.matches, DiskMatch::Serial(serial) if serial == DATA_SERIAL));
     by_serial.or_else(|| rules.iter().find(|rule| matches!(rule.matches, DiskMatch::LabelOrFirstBlank(_))))
-}
-
-/// Whether a rule that takes the first blank disk must skip this device. Always false on machines that are not bare metal.
-pub fn is_reserved(device: &Path) -> bool {
-    fs::read_to_string(RESERVED).is_ok_and(|list| list.lines().any(|line| Path::new(line) == device))
 }
 
 fn requirements(

@@ -27,6 +27,8 @@ use stead_os::{CommandError, Program};
 
 /// Directory of the links from serials to device nodes.
 pub const BY_SERIAL: &str = "/dev/disk/by-serial";
+/// Lists the devices that no rule may take as "the first blank disk", one on each line.
+pub const RESERVED: &str = "/run/stead/reserved-disks";
 
 /// Time limit for formatting: mkfs of a large disk with lazy initialisation takes seconds.
 const FORMAT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -391,7 +393,7 @@ fn find(rule: &DiskRule, used: &BTreeSet<PathBuf>, in_namespace: bool) -> Option
                 .collect();
             let labelled = |c: &Content| matches!(c, Content::Filesystem { label: l, .. } | Content::Unfinished { label: l } if l == label);
             let found = free.iter().find(|(_, c)| labelled(c));
-            let mut unreserved = free.iter().filter(|(d, _)| !crate::data_disk::is_reserved(d));
+            let mut unreserved = free.iter().filter(|(d, _)| !is_reserved(d));
             found
                 .or_else(|| unreserved.find(|(_, c)| decide(c, rule.filesystem, label) == Decision::Format))
                 .map(|(d, _)| d.clone())
@@ -478,6 +480,11 @@ async fn format(device: &Path, size: u64, rule: &DiskRule, reaper: &Reaper) -> R
     let program = format_command(rule.filesystem, &rule.label, device, size);
     let formatted = run(&program, FORMAT_TIMEOUT, reaper).await;
     formatted.map_err(|source| DiskError::Format { device: device.to_owned(), source })
+}
+
+/// Whether a rule that takes the first blank disk must skip this device. Always false on machines that are not bare metal.
+fn is_reserved(device: &Path) -> bool {
+    fs::read_to_string(RESERVED).is_ok_and(|list| list.lines().any(|line| Path::new(line) == device))
 }
 
 #[cfg(test)]
