@@ -286,7 +286,7 @@ async fn protect_records(
     })
 }
 
-/// Refuses to go on with the removal of a member that is down and still has instances or custom volumes.
+/// Refuses the removal of a member that is down and still has instances or custom volumes.
 ///
 /// # Errors
 /// [`Setback::Moved`] when the member it goes through is unusable; [`ClusterError::DownWithData`].

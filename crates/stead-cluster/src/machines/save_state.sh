@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Runs in a node that keeps its engine's state in memory. See save_state.rs.
 # Every action can be repeated after an interruption.
 set -eu

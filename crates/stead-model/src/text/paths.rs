@@ -117,9 +117,9 @@ mod tests {
     use super::*;
 
     /// Checks that each `~/` has become the home directory.
-    fn check<T: serde::Serialize>(yaml: &str, expand: fn(Home<'static>, &mut T))
+    fn check<T>(yaml: &str, expand: fn(Home<'static>, &mut T))
     where
-        T: serde::de::DeserializeOwned,
+        T: serde::Serialize + serde::de::DeserializeOwned,
     {
         let mut file: T = crate::text::from_yaml("f", yaml).unwrap();
         expand(Home(Path::new("/home/u")), &mut file);
