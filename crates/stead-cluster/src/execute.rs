@@ -58,7 +58,7 @@ pub(crate) async fn converge(
     let first = plan.clone();
     loop {
         world.begin(&plan).await?;
-        Deletion::by_node(&plan.deletes).for_each(|line| events.warning(format!("deleting {line}")));
+        Deletion::by_node(&plan.deletes).for_each(|line| events.warning(format!("this plan deletes {line}")));
         for w in &plan.warnings {
             events.warning(w);
         }

@@ -244,7 +244,7 @@ impl Failure for EvacuationError {
                 Some(format!("start {member} first, or repair it: `stead fleet health` shows what is wrong"))
             }
             Self::Obstructed { stops: true, .. } => {
-                Some("make room, or let --stop stop them until the member is restored".into())
+                Some("remove the causes above, or pass --stop to stop these instances until the member is restored".into())
             }
             Self::Obstructed { .. } | Self::RestoreDeletes { .. } => Some(
                 "a stop deletes an ephemeral instance: wait until it ends, or keep it by setting `ephemeral: false` with `incus \

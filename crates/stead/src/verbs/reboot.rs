@@ -66,6 +66,7 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
         result?;
         let seconds = began.elapsed().as_secs_f64();
         app.output.print(format!("node {node} is running again, after {seconds:.1} s\n"))?;
+        wait_for_engine(app, &remote::connect(&app.host, &args.cluster, &args.node)?).await;
         return Ok(Exit::SUCCESS);
     }
     super::stop::warn_of_losses(app, &args.cluster, &names, true).await;
@@ -121,7 +122,13 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
     }
     let seconds = began.elapsed().as_secs_f64();
     app.output.print(format!("node {node} is running again, after {seconds:.1} s\n"))?;
-    let asked = Instant::now();
+    wait_for_engine(app, &client).await;
+    Ok(Exit::SUCCESS)
+}
+
+/// Waits until the node's engine has started, so that rebooting one node after another keeps the quorum.
+async fn wait_for_engine(app: &App, client: &Client) {
+    let (node, asked) = (client.node(), Instant::now());
     while let Ok(engine) = client.engine().await {
         if engine.state == EngineState::Waiting {
             app.output.note(format!(
@@ -134,7 +141,6 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
         }
         tokio::time::sleep(ASK_EVERY).await;
     }
-    Ok(Exit::SUCCESS)
 }
 
 /// Sends an image to the node; returns the digest by which it is known there.

@@ -57,13 +57,10 @@ impl Run for Evacuate {
                     Ok(evacuation::evacuate(work.request(), &member, self.stop, &clock, stop, &tell).await?)
                 })
                 .await?;
+            let restore = format!("stead fleet restore {member}{}", self.moving.target.flags());
             let end = match report.is_done {
-                true => format!(
-                    "{member} is evacuated; `stead fleet restore {member}` brings its instances back\n"
-                ),
-                false => format!(
-                    "{member} is not evacuated yet: run this again, or `stead fleet restore {member}`\n"
-                ),
+                true => format!("{member} is evacuated; `{restore}` brings its instances back\n"),
+                false => format!("{member} is not evacuated yet: run this again, or `{restore}`\n"),
             };
             conclude(app, &report, &end, self.json)
         })

@@ -109,6 +109,18 @@ pub struct PolicyFile {
 }
 
 impl Target {
+    /// The flag that names this cluster, with a leading space, for a command in a hint. Empty for this host's engine.
+    pub fn flags(&self) -> String {
+        match (&self.remote, &self.cluster, &self.socket) {
+            (Some(remote), ..) => format!(" --remote {remote}"),
+            (_, Some(cluster), _) => format!(" --cluster {cluster}"),
+            (.., Some(socket)) => {
+                format!(" --socket {}", stead_fleet::shell::quoted(&socket.to_string_lossy()))
+            }
+            _ => String::new(),
+        }
+    }
+
     /// A client that may see and change everything.
     pub async fn client(&self, app: &App) -> Result<Client> {
         let client = self.any_client(app).await?;
