@@ -217,8 +217,10 @@ fn nodes_leave_without_harm() {
     assert!(refused.code == 1 && refused.stderr.contains("(passing)"), "{}", refused.stderr);
     assert_eq!(place("passing"), "Running on node3");
     incus("delete --force passing");
-    // A directory that only this node has: it starts nowhere else, and is brought back.
-    on("node3", &["mkdir", "/var/only"]);
+    // A directory of the same name on another node has other data.
+    for node in ["node1", "node2", "node3"] {
+        on(node, &["mkdir", "/var/only"]);
+    }
     incus("config device add c2 only disk source=/var/only path=/mnt");
     let refused = w.stead(&["scale", "t-leave", "2"]);
     assert!(

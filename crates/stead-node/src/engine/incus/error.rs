@@ -95,6 +95,17 @@ pub enum IncusError {
         /// They, with their pools.
         volumes: String,
     },
+    /// Instances depend on the member.
+    #[error(
+        "{member} cannot be removed ({reasons}): remove these causes, or name devices that every member has in \
+         user.stead.portable-devices"
+    )]
+    Tied {
+        /// The member.
+        member: String,
+        /// Each instance with its reason.
+        reasons: String,
+    },
     /// Stopping them would delete them.
     #[error(
         "{member} runs ephemeral instances, which a move would delete ({instances}): stop them, or make them lasting \

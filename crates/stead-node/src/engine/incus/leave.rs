@@ -13,6 +13,7 @@ use std::{
 };
 use stead_incus::{
     Client, Error, copies,
+    mobility::MoveRules,
     requests::{
         cluster::MemberAction,
         instances::{Move, StateAction},
@@ -51,6 +52,7 @@ pub async fn empty(client: &Client, member: &Member, members: &[Member]) -> Resu
     if !passing.is_empty() {
         return Err(IncusError::Ephemeral { member: name.to_owned(), instances: passing.join(", ") });
     }
+    refuse_tied(client, name, &instances).await?;
     for transfer in transfers(member, members, &instances, &projects)? {
         carry_out(client, name, &transfer).await?;
     }
@@ -58,6 +60,28 @@ pub async fn empty(client: &Client, member: &Member, members: &[Member]) -> Resu
         evacuate(client, name).await?;
     }
     Ok(())
+}
+
+/// Refuses instances that a move would change or leave incomplete, such as those with a directory of the host or with backups.
+async fn refuse_tied(client: &Client, member: &str, instances: &[Instance]) -> Result<(), IncusError> {
+    let own: Vec<&Instance> = instances.iter().filter(|i| i.location == member).collect();
+    if own.is_empty() {
+        return Ok(());
+    }
+    let pools = client.storage_pools().await.map_err(engine("list storage pools"))?;
+    let networks = client.networks("default").await.map_err(engine("list networks"))?;
+    let rules = MoveRules::gather(client, &pools, &networks).await;
+    let rules = rules.map_err(engine("list storage drivers and network forwards"))?;
+    let mut reasons = Vec::new();
+    for Instance { project, name, .. } in own {
+        // Only the full form has backups and addresses.
+        let full = client.instance_full(project, name).await.map_err(engine("read an instance"))?;
+        reasons.extend(rules.tie(&full).map(|tie| format!("{name} cannot run on another member: {tie}")));
+    }
+    if reasons.is_empty() {
+        return Ok(());
+    }
+    Err(IncusError::Tied { member: member.to_owned(), reasons: reasons.join("; ") })
 }
 
 /// The custom volumes that only this member has. The engine removes no member with any.
