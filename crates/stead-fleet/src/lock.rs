@@ -12,7 +12,7 @@ use std::{
 };
 use stead_files::Durability;
 use stead_incus::{Client, Error, types::Config};
-use stead_model::format::{self, Format, Plain, Stored};
+use stead_model::format::{self, Format, FormatError, NewerFormat, Plain, Stored};
 use stead_model::{Failure, FailureKind};
 use stead_os::{PathContext, PathError};
 
@@ -52,6 +52,9 @@ pub enum LockError {
     /// Somebody else has it.
     #[error("{} has been working on this cluster since {} ({})", .0.by, .0.since.strftime("%F %T UTC"), .0.doing)]
     Held(Holder),
+    /// A newer Stead wrote it.
+    #[error("cannot read {KEY}")]
+    Newer(#[source] NewerFormat),
     /// Another run on this host has it.
     #[error("another run on this host is working on this cluster (it holds {})", .0.display())]
     Here(PathBuf),
@@ -97,7 +100,7 @@ impl Failure for LockError {
                 "the cluster changes no setting while the daemon of a member hangs: `stead fleet health` shows which one; end it".into(),
             ),
             Self::Ask { source, .. } => source.hint(),
-            Self::File(_) => None,
+            Self::File(_) | Self::Newer(_) => None,
         }
     }
 }
@@ -136,7 +139,11 @@ impl Lock {
         let id = own_id(claim.directory)?;
         let holder = Holder { by: claim.by.into(), doing: claim.doing.into(), since: claim.now, id };
         // That of a killed run is not written again: while a member waits for its engine's version, no setting can be.
-        let left = held(&client.server().await.map_err(asking("read"))?.value.config);
+        let config = client.server().await.map_err(asking("read"))?.value.config;
+        if let Some(Err(FormatError::Newer(newer))) = config.get(KEY).map(format::decode::<Holder>) {
+            return Err(LockError::Newer(newer));
+        }
+        let left = held(&config);
         if let Some(holder) = left.filter(|left| (&left.id, &left.doing) == (&holder.id, &holder.doing)) {
             return Ok(Self { holder, _here: here });
         }

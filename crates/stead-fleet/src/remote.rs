@@ -152,8 +152,9 @@ impl Failure for RemoteError {
                 "if another server has this address here, name the cluster's with `trust --address`; if the cluster's certificate was \
                  renewed, `stead fleet forget` its name here, and trust it again with a new token".into(),
             ),
+            Self::File(error) if stead_model::format::NewerFormat::find(error).is_some() => None,
             Self::File(error) if error.kind() == io::ErrorKind::InvalidData => Some(format!(
-                "another version of stead may have written it; `stead fleet trust` makes it anew once {} is deleted",
+                "restore {} from a copy, or rename it and run `stead fleet trust` with a new token",
                 error.path.display()
             )),
             _ => None,

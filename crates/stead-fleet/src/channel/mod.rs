@@ -174,7 +174,7 @@ impl Failure for ChannelError {
                 short(image)
             )),
             Self::NotRestored { .. } => Some(
-                "keep the instance's copy (NAME-before), fix the cause, and rerun the command to restore it"
+                "fix the cause and rerun the command to restore the instance; keep its copy (suffix -before), if it has one"
                     .into(),
             ),
             Self::Ask { source, .. } => source.hint(),

@@ -29,6 +29,8 @@ use tokio::sync::watch;
 
 /// The instance's setting that says where its rebuild is.
 const NOTE: &str = "user.stead.rebuilding";
+/// How long a shutdown is awaited after its timeout.
+const LATE_STOP: Duration = Duration::from_secs(20);
 /// The setting by which a copy is known as one.
 pub(super) const COPY_OF: &str = "user.stead.copy-of";
 /// The longest name of an instance.
@@ -316,13 +318,10 @@ impl Work<'_> {
 
     /// Proves the image, stops and copies the instance, and only then replaces its root disk.
     async fn replace_root(&self, now: &Instance, image: &str, note: &mut Note) -> Result<(), ChannelError> {
-        let InstanceId { project, name } = self.id;
         self.client.require(Feature::Rebuild).await.map_err(asking("rebuild the instance"))?;
         self.probe(now, image).await?;
         if power::is_running(now) {
-            let stopped =
-                self.client.set_instance_state(project, name, StateAction::Stop, self.pace.stop_timeout);
-            stopped.await.map_err(asking("stop the instance"))?;
+            self.stop(now).await?;
         }
         if !note.copied {
             self.copy(now).await?;
@@ -331,6 +330,22 @@ impl Work<'_> {
             *note = copied;
         }
         self.make_of(image).await.map_err(asking("rebuild the instance"))
+    }
+
+    /// Shuts the instance down. The guest continues a shutdown that has timed out, so this waits a little longer before it
+    /// fails: [`Work::undo`] can then start the instance again.
+    async fn stop(&self, now: &Instance) -> Result<(), ChannelError> {
+        let InstanceId { project, name } = self.id;
+        let set = |action| self.client.set_instance_state(project, name, action, self.pace.stop_timeout);
+        if now.status == "Frozen" {
+            set(StateAction::Unfreeze).await.map_err(asking("unfreeze the instance"))?;
+        }
+        let Err(error) = set(StateAction::Stop).await else { return Ok(()) };
+        let began = Instant::now();
+        while began.elapsed() < LATE_STOP && power::is_running(&self.look().await?) {
+            tokio::time::sleep(LOOK).await;
+        }
+        Err(asking("stop the instance")(error))
     }
 
     /// Returns the instance to its state before the rebuild, after `error`. Returns the error to report.

@@ -762,6 +762,11 @@ impl<F: Fn(Event)> Mover<'_, F> {
     async fn stop(&self, planned: &Move) -> Result<(), RetryReason> {
         let (project, name) = id(planned);
         let timeout = self.limits.stop_timeout;
+        // A frozen init cannot shut down, and with cgroup v1 Incus 6.0 leaves it frozen and reports it as running.
+        if self.status(&planned.instance).await? == "Frozen" {
+            let thaw = self.client.set_instance_state(project, name, StateAction::Unfreeze, timeout);
+            self.act(&ends(planned), thaw).await?;
+        }
         let stop = self.client.set_instance_state(project, name, StateAction::Stop, timeout);
         match self.act(&ends(planned), stop).await {
             // It may have stopped all the same.
