@@ -177,6 +177,18 @@ pub enum ClusterError {
         /// The instances and volumes.
         what: String,
     },
+    /// The cluster file no longer has the disk that holds a member's pool.
+    #[error(
+        "disk {disk} holds the storage pool of {node}, but is no longer its storage disk in the cluster file"
+    )]
+    PoolDropped {
+        /// The member.
+        node: NodeName,
+        /// The disk's name.
+        disk: String,
+        /// The disk's file.
+        file: PathBuf,
+    },
     /// A member that is down cannot be evacuated.
     #[error("{node} is down, and its instances and volumes would be lost with it ({names})")]
     DownWithData {
@@ -291,6 +303,7 @@ impl Failure for ClusterError {
             | Self::NoNode { .. }
             | Self::NoMachine(_)
             | Self::NameTaken { .. }
+            | Self::PoolDropped { .. }
             | Self::Refused(_) => FailureKind::BadInput,
             Self::Task { .. } | Self::Unsound { .. } => FailureKind::Internal,
             Self::Image(source) => source.failure_kind(),
@@ -317,6 +330,10 @@ impl Failure for ClusterError {
                 "images built by this version of Stead recover a btrfs pool: rebuild the image with `stead image build`, then run \
                  `stead up FILE`. If the data is gone, `stead exec {cluster} {through} -- {client} cluster remove --force --yes {node}` \
                  deletes these records"
+            )),
+            Self::PoolDropped { disk, file, .. } => Some(format!(
+                "add disk {disk} with `role: storage` again. To give up the pool and its instances instead, move {} away first",
+                file.display()
             )),
             Self::DownWithData { .. } => {
                 Some("run the command with the previous number of nodes to start it; then it can be evacuated".into())

@@ -1,5 +1,7 @@
 //! Preparations of `up` before it observes and plans: image, overlays, certificates, and the desired state.
 
+mod disks;
+
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     blocking::blocking,
@@ -101,6 +103,7 @@ pub(crate) async fn prepare(
     let old = Record::load(&layout)?;
     if old.is_none() {
         refuse_orphans(&layout).await?;
+        disks::require_none(&layout)?;
     }
     if let Some(old) = &old {
         old.check_whole()?;
@@ -144,6 +147,7 @@ pub(crate) async fn prepare(
         let hint = "`stead fleet remotes` lists those there are, `stead fleet trust` adds one";
         hosting.check().map_err(|e| ClusterError::Refused(format!("machine.remote: {e}; {hint}")))?;
     }
+    disks::check_pools(&layout, &record, &desired, events)?;
     check_drivers(&desired).await?;
     Ok(Prepared { layout, record, desired, pki, backend_why: choice.why })
 }

@@ -28,6 +28,10 @@ const QUERY: &str = "SELECT n.name, n.address, p.name, '', i.name FROM instances
     JOIN nodes n ON n.id=v.node_id JOIN projects p ON p.id=v.project_id \
     JOIN storage_pools s ON s.id=v.storage_pool_id WHERE v.type=2";
 
+/// As [`QUERY`], for the instances that the engine deletes when they stop.
+const EPHEMERAL: &str = "SELECT n.name, n.address, p.name, '', i.name FROM instances i \
+    JOIN nodes n ON n.id=i.node_id JOIN projects p ON p.id=i.project_id WHERE i.ephemeral=1";
+
 /// The rows of [`QUERY`]: member, its address, project, pool (empty for an instance), name.
 #[derive(Debug, Default)]
 pub(crate) struct Records(Vec<[String; 5]>);
@@ -38,7 +42,19 @@ impl Records {
     /// # Errors
     /// The member or its database does not answer.
     pub(crate) async fn read(member: &Client, engine: &EngineFacts) -> Result<Self, ClusterError> {
-        let answer = sql(member, engine, QUERY).await?;
+        Self::query(member, engine, QUERY).await
+    }
+
+    /// Reads only the ephemeral instances.
+    ///
+    /// # Errors
+    /// As [`Records::read`].
+    pub(crate) async fn read_ephemeral(member: &Client, engine: &EngineFacts) -> Result<Self, ClusterError> {
+        Self::query(member, engine, EPHEMERAL).await
+    }
+
+    async fn query(member: &Client, engine: &EngineFacts, query: &str) -> Result<Self, ClusterError> {
+        let answer = sql(member, engine, query).await?;
         let rows = answer.pointer("/Results/0/rows").cloned().unwrap_or(Value::Bool(false));
         let rows: Option<_> = serde_json::from_value(rows)
             .map_err(|_| remote::failed(member, &["list the instances"], "the answer has no rows"))?;

@@ -18,7 +18,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Members that are asked at once; the first answer counts.
 const ASKED: usize = 2;
 
-/// Warnings about nodes that keep their engine's state in memory and are about to stop. `clean`: they are not killed.
+/// Warnings about ephemeral instances and engine state in memory, for nodes that are about to stop.
+/// `clean`: they are not killed.
 /// Empty `nodes` means all.
 pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean: bool) -> Vec<String> {
     if bare::is_one(host, cluster).unwrap_or(false) {
@@ -54,6 +55,10 @@ pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean
             diskless.push(node.clone());
         }
     }
+    if clean {
+        let stopping: Vec<&NodeName> = record.members.iter().filter(is_meant).collect();
+        warnings.extend(ephemeral(&layout, &record, &stopping).await);
+    }
     let lost = instances(&layout, &record, &diskless).await;
     for node in &diskless {
         let own = Deletion::list(lost.iter().filter(|lost| lost.node == *node));
@@ -61,6 +66,20 @@ pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean
         warnings.push(format!("{node} has no disk: it loses its {engine} state{own}"));
     }
     warnings
+}
+
+/// Warnings about the ephemeral instances of these members. Empty if the database does not answer.
+async fn ephemeral(layout: &Layout, record: &Record, nodes: &[&NodeName]) -> Vec<String> {
+    let engine = record.engine.facts().filter(|_| state_disk::has_pools(record.engine));
+    let agent = nodes.iter().find_map(|node| down::agent(layout, node));
+    let (Some(engine), Some(agent)) = (engine, agent) else { return Vec::new() };
+    let Ok(Ok(records)) = tokio::time::timeout(LIST_TIMEOUT, Records::read_ephemeral(&agent, engine)).await
+    else {
+        return Vec::new();
+    };
+    let found =
+        nodes.iter().flat_map(|node| records.of(node, members::engine_address(&layout.node_spec_dir(node))));
+    found.map(|one| format!("stopping {} deletes the ephemeral instance {}", one.node, one.name)).collect()
 }
 
 /// Only its agent knows whether a bare-metal machine has found a data disk.

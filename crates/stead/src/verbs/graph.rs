@@ -74,6 +74,13 @@ impl Run for Graph {
         let picture = Picture::of(&topology);
         if let Some(file) = &self.svg {
             let path = app.context.absolute(file);
+            let source = app.context.absolute(Path::new(&self.what)).canonicalize().ok();
+            if is_file && source.is_some() && source == path.canonicalize().ok() {
+                return Err(Error::bad_input(format!(
+                    "--svg would overwrite the cluster file {}",
+                    self.what
+                )));
+            }
             let svg = picture.svg().into_string();
             stead_files::write(&path, svg.as_bytes(), Durability::Volatile)
                 .named_by_user(format!("cannot write {}", file.display()))?;

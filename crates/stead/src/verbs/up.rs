@@ -44,7 +44,7 @@ pub struct Up {
     #[arg(long, conflicts_with_all = ["file", "dry_run", "json"])]
     all: bool,
     /// Only print a systemd unit that does this at each boot.
-    #[arg(long, requires = "all")]
+    #[arg(long, requires = "all", conflicts_with_all = ["file", "from"])]
     unit: bool,
     /// Only print the plan.
     #[arg(long)]

@@ -84,6 +84,17 @@ impl Lab {
         self.is_intact("the loss of the whole database");
     }
 
+    fn refuses_to_lose_its_pool(&self) {
+        let renamed = fs::read_to_string(&self.file).unwrap().replace("name: pool,", "name: other,");
+        let said = self.w.stead(&["up", &self.w.file("renamed", &renamed)]);
+        assert!(said.code == 2 && said.stderr.contains("disk pool holds the storage pool"), "{said:?}");
+        let record = self.w.state.join("clusters").join(self.name).join("cluster.json");
+        fs::rename(&record, record.with_extension("away")).unwrap();
+        let said = self.w.stead(&["up", &self.file]);
+        fs::rename(record.with_extension("away"), &record).unwrap();
+        assert!(said.code == 1 && said.stderr.contains("nodes have disks"), "{said:?}");
+    }
+
     fn survives_restarts(&self) {
         self.w.ok(&["reboot", self.name, "node2"]);
         self.is_intact("a reboot");
@@ -105,7 +116,11 @@ fn a_storage_disk_keeps_instances() {
     let Some(lab) = Lab::new("a_storage_disk_keeps_instances", "t-pool", "incus-node", "incus") else {
         return;
     };
+    lab.refuses_to_lose_its_pool();
     lab.survives_restarts();
+    lab.run("launch debian-12 job --target node2 --ephemeral");
+    let said = lab.w.stead(&["reboot", lab.name, "node2"]);
+    assert!(said.stderr.contains("stopping node2 deletes the ephemeral instance job"), "{}", said.stderr);
     let said = lab.w.stead(&["down", lab.name]);
     assert!(
         said.stderr.contains("deleting on node2: ") && said.stderr.contains("disk pool"),

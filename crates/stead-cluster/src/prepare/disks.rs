@@ -1,0 +1,54 @@
+//! Checks the desired nodes against the disk files that exist, before `up` plans anything.
+
+use crate::{ClusterError, Events, Layout, Record, desired::Desired, files, observe, remote};
+use stead_machine::{MachineSpec, spec::MachineDisk};
+use stead_model::NodeSpec;
+
+/// Refuses to treat a cluster as new while its nodes have disks. The record is written before any disk, so it was lost.
+pub(super) fn require_none(layout: &Layout) -> Result<(), ClusterError> {
+    if layout.existing_nodes()?.iter().all(|node| observe::disk_files(layout, node).is_empty()) {
+        return Ok(());
+    }
+    let why = "it is missing, but the cluster's nodes have disks".to_owned();
+    Err(ClusterError::Damaged { path: layout.record(), why })
+}
+
+/// The disk that holds the engine's pool.
+fn pool_disk<'m>(machine: &'m MachineSpec, spec: &NodeSpec) -> Option<&'m MachineDisk> {
+    let serial = spec.engine.as_ref()?.storage_disk.as_ref()?;
+    machine.disks.iter().find(|disk| disk.serial == *serial && machine.hosting.is_none())
+}
+
+/// Refuses a cluster file that drops or renames the storage disk of a member, and warns if such a disk's file is missing.
+/// Either way the member would start without its instances.
+pub(super) fn check_pools(
+    layout: &Layout,
+    record: &Record,
+    desired: &Desired,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    for node in desired.nodes.iter().filter(|node| record.members.contains(&node.machine.name)) {
+        let name = &node.machine.name;
+        let spec = files::read_json(&layout.node_spec_dir(name).join("node.json")).unwrap_or_default();
+        let (Ok(machine), Some(spec)) = (remote::machine(layout, name), spec) else { continue };
+        let Some(before) = pool_disk(&machine, &spec) else { continue };
+        // The state directory may have been moved since the machine last started.
+        let file = layout.node(name).join("disks").join(before.path.file_name().unwrap_or_default());
+        let is_kept = pool_disk(&node.machine, &node.spec).is_some_and(|now| now.serial == before.serial);
+        match (is_kept, file.exists()) {
+            (false, true) => {
+                return Err(ClusterError::PoolDropped {
+                    node: name.clone(),
+                    disk: before.serial.clone(),
+                    file,
+                });
+            }
+            (true, false) => events.warning(format!(
+                "the storage disk of {name} is missing: its instances cannot start until {} is restored",
+                file.display()
+            )),
+            _ => {}
+        }
+    }
+    Ok(())
+}
