@@ -473,7 +473,7 @@ mod tests {
         fs::write(later.path(&name), text).unwrap();
         let error = later.get(&name).unwrap_err();
         assert!(chain(&error).contains("unknown field `thumbprint`"), "{}", chain(&error));
-        assert!(error.hint().unwrap().contains("another version"));
+        assert!(chain(&error).contains("upgrade Stead") && error.hint().is_none(), "{error}");
         let mode = |path: PathBuf| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(dir.path().join("remotes")), 0o700);
         assert_eq!(mode(dir.path().join("remotes/lab.json")), 0o600);
