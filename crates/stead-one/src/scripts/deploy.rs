@@ -83,6 +83,7 @@ impl Job<'_, '_> {
                 );
                 return Ok(self.name.to_string());
             }
+            self.vm_of(&instance)?;
             if instance.status == "Stopped" {
                 // Removing it also deletes its snapshots and saved state.
                 self.check_deployable(vm, document).await?;
@@ -114,11 +115,15 @@ impl Job<'_, '_> {
             && kept.is_some_and(|(kept, _)| kept == *vm)
     }
 
+    /// The VM that an earlier deploy created this instance for. Fails for any other instance.
+    fn vm_of(&self, instance: &Instance) -> Result<Vm, ScriptError> {
+        let kept = engine::kept_document(instance, &self.name).ok().flatten().map(|(vm, _)| vm);
+        kept.filter(|vm| !vm.is_imported()).ok_or_else(|| ScriptError::Foreign(self.name.clone()))
+    }
+
     /// Removes the instance of an earlier deploy that was interrupted, or whose guest powered itself off.
     pub(super) async fn clear(&mut self, instance: &Instance) -> Result<(), ScriptError> {
-        let kept = engine::kept_document(instance, &self.name).ok().flatten();
-        let kept = kept.filter(|(vm, _)| !vm.is_imported());
-        let Some((vm, _)) = kept else { return Err(ScriptError::Foreign(self.name.clone())) };
+        let vm = self.vm_of(instance)?;
         if !self.engine.is_here(instance) {
             return self.clear_elsewhere(vm.id, &instance.location).await;
         }
