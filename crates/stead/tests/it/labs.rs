@@ -319,30 +319,30 @@ fn routers_are_switched_off_and_on_in_two_labs_with_equal_addresses() {
 #[test]
 fn clusters_are_kept_and_reached_as_a_whole() {
     let Some(w) = World::new("clusters_are_kept_and_reached_as_a_whole", &["base"]) else { return };
-    let text = "name: t-keep\nimage: base\nnodes: 2\nmachine:\n  backend: namespace\n  persistent_root: true\n  \
+    let text = "name: t-held\nimage: base\nnodes: 2\nmachine:\n  backend: namespace\n  persistent_root: true\n  \
                 disks: [{name: data, size: 128MiB, role: data}]\n";
-    w.ok(&["up", &w.file("t-keep", text)]);
+    w.ok(&["up", &w.file("t-held", text)]);
     // All nodes at once.
     let here = w.state.join("word");
     fs::write(&here, "kept\n").unwrap();
-    w.ok(&["cp", here.to_str().unwrap(), "t-keep/:/root/word"]);
-    let words = || w.ok(&["exec", "t-keep", "--all", "--", "cat", "/root/word"]);
+    w.ok(&["cp", here.to_str().unwrap(), "t-held/:/root/word"]);
+    let words = || w.ok(&["exec", "t-held", "--all", "--", "cat", "/root/word"]);
     let mut lines: Vec<String> = words().lines().map(str::to_owned).collect();
     lines.sort();
     assert_eq!(lines, ["node1  kept", "node2  kept"]);
     let script = "read name </etc/hostname; test $name = node1 || exit 7";
-    let own = ["exec", "t-keep", "--all", "--", "sh", "-c", script];
+    let own = ["exec", "t-held", "--all", "--", "sh", "-c", script];
     assert_eq!(w.stead(&own).code, 7);
     let back = w.state.join("back");
-    w.ok(&["cp", "t-keep/:/root/word", back.to_str().unwrap()]);
+    w.ok(&["cp", "t-held/:/root/word", back.to_str().unwrap()]);
     assert_eq!(fs::read_to_string(back.join("node2/word")).unwrap(), "kept\n");
     // Over a boot of this host.
     w.ok(&["down", "--all", "--keep-disks"]);
     w.ok(&["up", "--all"]);
     assert!(words().contains("node2  kept"));
-    w.ok(&["down", "t-keep", "--keep-disks"]);
+    w.ok(&["down", "t-held", "--keep-disks"]);
     w.ok(&["up", "--all"]);
-    assert_eq!(w.status("t-keep")["nodes"][0]["phase"], "stopped", "it was stopped on purpose");
+    assert_eq!(w.status("t-held")["nodes"][0]["phase"], "stopped", "it was stopped on purpose");
     // To somewhere else.
     let parcel = w.state.join("keep.stead");
     let parcel = parcel.to_str().unwrap();
@@ -350,20 +350,20 @@ fn clusters_are_kept_and_reached_as_a_whole() {
         || fs::read_dir(&w.state).unwrap().map(|entry| entry.unwrap().path()).collect::<BTreeSet<_>>();
     let before = folder();
     for after_ms in [10, 40, 160] {
-        killed(&w, &["save", "t-keep", parcel], Duration::from_millis(after_ms));
+        killed(&w, &["save", "t-held", parcel], Duration::from_millis(after_ms));
         // It was whole by then.
         let _ = fs::remove_file(parcel);
         assert_eq!(folder(), before);
     }
-    w.ok(&["save", "t-keep", parcel]);
+    w.ok(&["save", "t-held", parcel]);
     assert_eq!(fs::metadata(parcel).unwrap().permissions().mode() & 0o777, 0o600, "it has keys in it");
     let again = w.stead(&["up", "--from", parcel]);
-    assert!(again.code == 2 && again.stderr.contains("t-keep"), "{}", again.stderr);
-    w.down("t-keep");
+    assert!(again.code == 2 && again.stderr.contains("t-held"), "{}", again.stderr);
+    w.down("t-held");
     // A host without any image.
     let other = World::new("clusters_are_kept_and_reached_as_a_whole", &[]).unwrap();
     fs::remove_file(other.state.join("images")).unwrap();
     other.ok(&["up", "--from", parcel]);
-    assert_eq!(other.exec("t-keep", "node1", &["cat", "/root/word"]), "kept\n");
-    other.down("t-keep");
+    assert_eq!(other.exec("t-held", "node1", &["cat", "/root/word"]), "kept\n");
+    other.down("t-held");
 }
