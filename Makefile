@@ -10,12 +10,6 @@ IMAGES ?= base incus-node lxd-node debian-12 kubernetes-node pod pod-lxd
 FUZZ_SECONDS ?= 30
 CARGO ?= cargo
 
-# Beginnings of the names of the tests that do more for `make faults`.
-FAULTS := stead-node::it::engine:: stead-pod::lan::tests::a_pod_has_more $(addprefix stead::it::, \
-	engines::state::faults_ kill:: machine_here:: machine_faults:: devices:: qemu::forks_ qemu::a_node_short metal:: labs::routers_with remote:: releases:: \
-	fleet:: fleet_faults:: fleet_sysctl::a_node fleet_versions:: fleet_upgrade:: provision:: \
-	kubernetes::faults:: kubernetes::pods:: pod::a_pod_ one::majority:: one::disks_of_every_kind)
-
 STEAD := build/stead
 # For tools/build.sh: --tests builds the test runner, too.
 BUILD_FLAGS ?=
@@ -23,7 +17,7 @@ BUILD_FLAGS ?=
 # Built by `make build BUILD_FLAGS=--tests`.
 XTASK := $(or $(CARGO_TARGET_DIR),target)/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/release/xtask
 
-.PHONY: help deps deps-dry build images kernel demo demo-down demo-k8s demo-k8s-down test test-fast test-placement faults conformance bench fuzz lint deny man completions clean
+.PHONY: help deps deps-dry build images kernel demo demo-down demo-k8s demo-k8s-down test test-fast test-long test-placement faults conformance bench fuzz lint deny man completions clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -44,7 +38,7 @@ kernel: BUILD_FLAGS := --tests
 kernel: build ## the kernels of kernels/*.config, base-minimal, and the tests that boot it (root; takes minutes)
 	@for config in minimal full; do $(STEAD) kernel build --config $$config; done
 	@$(STEAD) image build images/base-minimal.yaml
-	@$(XTASK) test --profile release --out build/kernel stead::it::kernel::
+	@$(XTASK) test --profile release --run long --out build/kernel stead::it::kernel::
 
 demo: deps ## a three-node Incus cluster with two containers, from nothing (root)
 	@tools/demo.sh
@@ -58,19 +52,19 @@ demo-k8s: deps ## a three-node Kubernetes cluster with a service, a volume and a
 demo-k8s-down: ## take that cluster down and check that nothing is left (root)
 	@tools/demo-down.sh demo-k8s
 
-test: ## everything: packages, lint, build, images, all tests, real engines too (root)
+test: ## what CI runs: lint, images, and the main path of every area on real engines (root)
 	@tools/test.sh
 
-test-fast: ## unit tests and golden files: no root, no engines
-	@$(CARGO) test --locked --workspace --lib --bins
-	@$(CARGO) test --locked -p stead-model -p xtask
+test-fast: ## the tests that need no root, including the command-line snapshots
+	@$(CARGO) run --quiet --locked --profile ci --package xtask -- test --profile ci --run fast
+
+test-long: ## all other tests, with many more injected faults, on release binaries (root; takes hours)
+	@tools/test.sh long
 
 test-placement: ## the placement scriptlet in an interpreter of its language (two minutes to build)
 	@$(CARGO) test --locked --manifest-path scriptlet/Cargo.toml
 
-faults: BUILD_FLAGS := --tests
-faults: build ## the tests that inject faults into real engines, with many more of them (root; takes minutes)
-	@STEAD_TEST_FAULTS=1 $(XTASK) test --profile release --out build/faults $(FAULTS)
+faults: test-long
 
 conformance: build ## Kubernetes' own end-to-end tests on a cluster of three nodes (root; an hour); FOCUS=REGEX for some of them
 	@tools/conformance.sh
@@ -82,7 +76,7 @@ bench: $(if $(filter ci placement,$(ONLY)),,deps) build ## the table of docs/ben
 fuzz: ## each fuzz target for FUZZ_SECONDS (30) seconds, on nightly
 	@tools/fuzz.sh $(FUZZ_SECONDS)
 
-lint: ## cargo fmt --check, clippy without warnings, bash -n, shellcheck
+lint: ## cargo fmt --check, clippy without warnings, bash -n, shellcheck, go vet
 	@tools/lint.sh
 
 deny: ## licences, sources and banned crates, by cargo-deny

@@ -10,13 +10,14 @@ command -v cargo >/dev/null || {
 }
 what=(-p stead -p stead-node)
 [ "${1-}" = --tests ] && what+=(-p xtask)
-echo "build: cargo build --release ${what[*]}"
-cargo build --locked --release "${what[@]}"
+profile=${PROFILE:-release}
+echo "build: cargo build --profile $profile ${what[*]}"
+cargo build --locked --profile "$profile" "${what[@]}"
 
 triple=$(rustc -vV | sed -n 's/^host: //p')
 mkdir -p build
 for name in stead stead-node; do
-  binary=${CARGO_TARGET_DIR:-target}/$triple/release/$name
+  binary=${CARGO_TARGET_DIR:-target}/$triple/$profile/$name
   # A running binary cannot be overwritten, but another file can be renamed over it.
   if ! cmp -s "$binary" "build/$name"; then
     cp "$binary" "build/.$name.new"

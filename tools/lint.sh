@@ -15,5 +15,8 @@ for script in .ci/run tools/*.sh bench/*.sh; do
 done
 echo "lint: shellcheck"
 git ls-files '*.sh' | { grep -vxFf tools/shellcheck-exempt.txt || true; } | xargs --no-run-if-empty shellcheck
+echo "lint: go vet"
+git ls-files '*.go' | { grep -vxFf tools/go-vet-exempt.txt || true; } | xargs --no-run-if-empty dirname | sort -u |
+  xargs --no-run-if-empty -I{} go vet -C {} .
 echo "lint: cargo clippy -D warnings"
 cargo clippy --locked --quiet --profile "${PROFILE:-dev}" --workspace --all-targets -- -D warnings

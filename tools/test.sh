@@ -2,26 +2,32 @@
 # Everything that CI runs. Steps that use different resources run at the same time: building images is mostly dpkg on
 # one CPU, so the checks and the tests are compiled meanwhile. Logs, junit.xml and the steps' durations are kept in
 # build/test/. The last line is "N passed, N failed, N skipped" in total; if $STEAD_SUMMARY is set, it goes to that file
-# instead.
+# instead. With the argument `long`, runs the tests of `make test-long`.
 set -uo pipefail
 cd "$(dirname "$0")/.."
 export CARGO_TERM_COLOR=never
 # The store of `make images`; tests of machines and clusters use its images.
 export STEAD_TEST_STORE=${STEAD_TEST_STORE:-/var/lib/stead/images}
-# One profile for everything: the tested code is what ships, and each crate is compiled once.
-readonly profile=release
+# The standard run saves time by not optimising our own crates. The long run tests the binaries that ship.
+readonly run=${1:-standard}
+if [ "$run" = long ]; then
+  readonly profile=release test_seconds=28800
+else
+  readonly profile=ci test_seconds=3600
+fi
 export PROFILE=$profile
 
 # Third-party crates compiled by an earlier run on this machine are reused, from a folder outside the clone, one for
-# each combination of lock file, flags and compiler. Our own crates are always compiled. Only in CI: a developer's
+# each combination of flags and compiler, up to 12 GiB. Our own crates are always compiled. Only in CI: a developer's
 # target/ is left alone.
 if [ -n "${CI-}" ] && [ -z "${CARGO_TARGET_DIR-}" ]; then
   cache=${XDG_CACHE_HOME:-$HOME/.cache}/stead-ci
-  key=$({ cat Cargo.lock scriptlet/Cargo.lock Cargo.toml .cargo/config.toml; rustc -vV; } | sha256sum | cut -c 1-16)
+  key=$({ cat .cargo/config.toml; rustc -vV; } | sha256sum | cut -c 1-16)
   export CARGO_TARGET_DIR=$cache/$key
   mkdir -p "$CARGO_TARGET_DIR"
+  [ "$(du -sm "$CARGO_TARGET_DIR" | cut -f 1)" -le 12288 ] || find "$CARGO_TARGET_DIR" -mindepth 1 -delete
   find "$cache" -mindepth 1 -maxdepth 1 ! -name "$key" -exec rm -rf {} +
-  find "$CARGO_TARGET_DIR" -depth -mindepth 1 \( -name 'stead*' -o -name 'libstead*' -o -name 'xtask*' -o -name 'it-*' \) -exec rm -rf {} +
+  find "$CARGO_TARGET_DIR" -depth -mindepth 1 ! -path '*/incremental/*' \( -name 'stead*' -o -name 'libstead*' -o -name 'xtask*' -o -name 'it-*' \) -exec rm -rf {} +
 fi
 
 # Whether an earlier run left compiled crates and images: the goals differ (`make bench ONLY=ci`).
@@ -43,7 +49,8 @@ step() { # NAME SECONDS COMMAND…: runs it, with its output in NAME.log; its ex
   # In one write, because another step may write at the same time.
   printf '%s\n--- %s: %d s\n' "$(cat "$logs/$name.log")" "$name" $((SECONDS - started))
   printf '%s %d %d\n' "$name" $((SECONDS - started)) "$status" >>"$logs/steps"
-  grep -E '^SKIP ' "$logs/$name.log" >>"$logs/notes"
+  # CI does not allow a step to be skipped.
+  sed -n "s/^SKIP /$([ -n "${CI-}" ] && echo FAIL || echo SKIP) /p" "$logs/$name.log" >>"$logs/notes"
   [ "$status" = 0 ] && return
   printf 'FAIL %s: %s\n' "$name" "$([ "$status" = 124 ] && echo "took too long" || echo "exit $status")" >>"$logs/notes"
   return "$status"
@@ -54,7 +61,7 @@ tests() { # NAME SECONDS ARGUMENTS…
   local name=$1 limit=$2 started=$SECONDS status
   shift 2
   printf '\n==> %s\n' "$name"
-  timeout --kill-after=30 "$limit" "$xtask" test --profile "$profile" --out "$logs" "$@" </dev/null 2>&1 | tee "$logs/$name.log"
+  timeout --kill-after=30 "$limit" "$xtask" test --profile "$profile" --run "$run" ${CI:+--deny-skips} --out "$logs" "$@" </dev/null 2>&1 | tee "$logs/$name.log"
   status=${PIPESTATUS[0]}
   printf -- '--- %s: %d s\n' "$name" $((SECONDS - started))
   printf '%s %d %d\n' "$name" $((SECONDS - started)) "$status" >>"$logs/steps"
@@ -105,22 +112,22 @@ images() {
 }
 # Compiles Kubernetes at a low priority beside everything else. Go's caches, in the user's home, outlive the clone.
 kubernetes() { make --old-file=build images IMAGES=kubernetes-node; }
-# The store knows the kernel `minimal` by its source, options and compiler, and builds it only when they have changed: in 14 CPU-minutes.
-kernel() { make --old-file=build images IMAGES=base-minimal; }
+# The kernel of base-minimal takes 14 CPU-minutes, and is rebuilt only when its source, options or compiler change.
+long_images() { make --old-file=build images IMAGES="pod-lxd base-minimal"; }
 compile() {
   tools/lint.sh &&
     cargo test --locked --workspace --no-run --profile "$profile" &&
     cargo test --locked --workspace --no-run --profile "$profile" --manifest-path scriptlet/Cargo.toml &&
     cargo test --locked --workspace --doc --profile "$profile"
 }
-export -f leftovers images kubernetes kernel compile
+export -f leftovers images kubernetes long_images compile
 export logs profile
 
 step deps 600 tools/deps.sh || finish
 tools/leftovers.sh --list | sort >"$logs/before"
 export BUILD_FLAGS=--tests
 step build 2400 make build || finish
-readonly xtask=${CARGO_TARGET_DIR:-target}/$(rustc -vV | sed -n 's/^host: //p')/release/xtask
+readonly xtask=${CARGO_TARGET_DIR:-target}/$(rustc -vV | sed -n 's/^host: //p')/$profile/xtask
 # A forbidden licence is a failure, but the other steps still run.
 { step images 1500 bash -c images && { step deny 900 tools/deny.sh || true; }; } &
 images=$!
@@ -132,12 +139,9 @@ wait "$images"
 imaged=$?
 wait "$kubernetes"
 [ "$imaged$?$compiled" = 000 ] || finish
-# A first run, which has compiled Kubernetes and the tools, leaves that to the next one: it must end within 70 minutes.
-if [ $((SECONDS - began)) -lt 1800 ]; then
-  step kernel 1200 bash -c kernel
-else
-  echo "SKIP kernel: half an hour has passed; the next run builds it" >>"$logs/notes"
+if [ "$run" = long ]; then
+  step long-images 3600 bash -c long_images || finish
 fi
-tests tests 3600 --manifest-path Cargo.toml --manifest-path scriptlet/Cargo.toml
+tests tests "$test_seconds" --manifest-path Cargo.toml --manifest-path scriptlet/Cargo.toml
 step leftovers 60 bash -c leftovers
 finish

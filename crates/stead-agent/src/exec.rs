@@ -43,7 +43,58 @@ pub struct ExecOutput {
     ended: bool,
 }
 
+/// The result of a command that has exited.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommandOutput {
+    pub code: i32,
+    /// Empty after [`ExecSession::output_to`].
+    pub stdout: String,
+    /// Ends with the node's explanation if the command could not be started.
+    pub stderr: String,
+}
+
 impl ExecSession {
+    /// Writes `input` to the command, closes its standard input, and collects its output until it exits.
+    pub async fn collect(self, input: &[u8]) -> io::Result<CommandOutput> {
+        let mut stdout = Vec::new();
+        let output = self.output_to(input, &mut stdout).await?;
+        Ok(CommandOutput { stdout: String::from_utf8_lossy(&stdout).into_owned(), ..output })
+    }
+
+    /// Like [`ExecSession::collect`], but streams standard output to a writer, for large or binary output.
+    pub async fn output_to(
+        self,
+        input: &[u8],
+        stdout: &mut (dyn io::Write + Send),
+    ) -> io::Result<CommandOutput> {
+        let (mut to_command, mut events) = self.split();
+        let send = async {
+            // A write fails when the command exits without reading; its exit event then explains why.
+            if input.is_empty() || to_command.stdin(input.to_vec()).await.is_ok() {
+                let _ = to_command.close_stdin().await;
+            }
+            std::future::pending().await
+        };
+        let receive = async {
+            let mut stderr = Vec::new();
+            loop {
+                match events.next().await?.ok_or(io::ErrorKind::UnexpectedEof)? {
+                    Event::Stdout(bytes) => stdout.write_all(&bytes)?,
+                    Event::Stderr(bytes) => stderr.extend_from_slice(&bytes),
+                    Event::Exit(exit) => {
+                        stderr.extend(exit.error.unwrap_or_default().into_bytes());
+                        let stderr = String::from_utf8_lossy(&stderr).into_owned();
+                        return Ok(CommandOutput { code: exit.code, stdout: String::new(), stderr });
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            output = receive => output,
+            never = send => never,
+        }
+    }
+
     pub(crate) fn new(stream: Stream) -> Self {
         let (read, write) = tokio::io::split(stream);
         Self {

@@ -10,7 +10,6 @@ pub mod exec;
 #[cfg(feature = "files")]
 pub mod files;
 pub mod frame;
-pub mod lobby;
 #[cfg(feature = "pki")]
 pub mod pki;
 pub mod query;

@@ -213,6 +213,10 @@ impl<R: BufRead> Read for Gzip<R> {
 mod tests {
     use super::*;
     use std::{io::Write, process::Command};
+    use stead_testkit::{
+        skip::{Skip, skip},
+        stead_test,
+    };
 
     /// Text that compresses well, but not to almost nothing.
     fn plain() -> Vec<u8> {
@@ -242,15 +246,13 @@ mod tests {
         {
             match packed_by(program, args, &plain()) {
                 Some(bytes) => all.push((program, bytes)),
-                None => {
-                    println!("SKIP part of damaged_compressed_data_is_refused: {program} is not installed")
-                }
+                None => skip(Skip::MissingProgram(program.into())),
             }
         }
         all
     }
 
-    #[test]
+    #[stead_test(files)]
     fn formats_are_known_by_their_first_bytes() {
         for (program, bytes) in packed() {
             assert_eq!(Compression::of(&bytes).name(), program);
@@ -268,7 +270,7 @@ mod tests {
         }
     }
 
-    #[test]
+    #[stead_test(files)]
     fn damaged_compressed_data_is_refused() {
         for (program, bytes) in packed() {
             // The magic bytes decide whether it is compressed at all.
@@ -294,7 +296,7 @@ mod tests {
         }
     }
 
-    #[test]
+    #[stead_test(files)]
     fn several_members_are_one_file() {
         for (program, bytes) in packed() {
             let twice = [plain(), plain()].concat();

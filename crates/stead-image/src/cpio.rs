@@ -169,6 +169,10 @@ pub fn end() -> Vec<u8> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use stead_testkit::{
+        skip::{Skip, skip},
+        stead_test,
+    };
 
     #[test]
     fn a_file_may_come_in_pieces() {
@@ -208,7 +212,7 @@ mod tests {
     }
 
     /// The system's own cpio, when installed, lists the same.
-    #[test]
+    #[stead_test(files)]
     fn other_programs_read_it() {
         use std::{
             io::Write,
@@ -221,8 +225,7 @@ mod tests {
             .stderr(Stdio::null())
             .spawn()
         else {
-            println!("SKIP other_programs_read_it: busybox is not installed");
-            return;
+            skip(Skip::MissingProgram("busybox".into()));
         };
         child.stdin.take().unwrap().write_all(&sample().to_bytes()).unwrap();
         let out = child.wait_with_output().unwrap();

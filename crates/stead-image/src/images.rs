@@ -285,6 +285,7 @@ mod tests {
     use crate::{digest, testing::Server};
     use std::collections::BTreeMap;
     use stead_model::Failure;
+    use stead_testkit::stead_test;
 
     #[test]
     fn files_are_named_by_number_and_image() {
@@ -300,13 +301,8 @@ mod tests {
         assert_eq!(full_names(&tags), ["docker.io/library/app:v1", "r.test/app:v1"]);
     }
 
-    #[test]
+    #[stead_test(files, programs("skopeo"))]
     fn images_are_pulled_from_registries() {
-        const TEST: &str = "images_are_pulled_from_registries";
-        if std::process::Command::new("skopeo").arg("--version").output().is_err() {
-            println!("SKIP {TEST}: skopeo is not installed");
-            return;
-        }
         let mut tar = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
         header.set_size(2);

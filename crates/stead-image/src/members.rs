@@ -591,6 +591,10 @@ impl<R: Read> Read for Contents<'_, R> {
 mod tests {
     use super::*;
     use std::{fs, os::unix::fs::FileExt, path::Path, process::Command};
+    use stead_testkit::{
+        skip::{Skip, skip},
+        stead_test,
+    };
 
     /// Name and contents of every file that `members` returns.
     fn files(archive: &[u8]) -> Result<Vec<(String, Vec<u8>)>, TarError> {
@@ -615,7 +619,7 @@ mod tests {
     }
 
     /// Files with holes in all places, written by every program in every form.
-    #[test]
+    #[stead_test(files)]
     fn sparse_files_come_out_as_they_were() {
         let dir = tempfile::tempdir().unwrap();
         let make = |name: &str, size: u64, pieces: &[(u64, usize)]| {
@@ -657,8 +661,7 @@ mod tests {
         ];
         for (program, args) in writers {
             let Some(archive) = run(program, args, dir.path()) else {
-                println!("SKIP part of sparse_files_come_out_as_they_were: {program} is not installed");
-                continue;
+                skip(Skip::MissingProgram(program.into()));
             };
             let found = files(&archive).unwrap_or_else(|e| panic!("{program} {args:?}: {e}"));
             assert!(

@@ -299,6 +299,10 @@ fn is_body(mut bytes: &[u8]) -> bool {
 mod tests {
     use super::*;
     use std::process::Command;
+    use stead_testkit::{
+        skip::{Skip, skip},
+        stead_test,
+    };
 
     const LINE: &str = "MIIEvQIBADANBgkqhkiG9w0BAQEFAASCBKcwggSjAgEAAoIBAQC7VJTUt9Us8cKj";
 
@@ -374,15 +378,14 @@ mod tests {
     }
 
     /// Keys made by the programs themselves.
-    #[test]
+    #[stead_test(files)]
     fn private_keys_of_real_programs_are_found() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         let made =
             Command::new("openssl").args(["genpkey", "-algorithm", "ed25519", "-out"]).arg(&path).output();
         if !made.is_ok_and(|out| out.status.success()) {
-            println!("SKIP private_keys_of_real_programs_are_found: openssl is not installed");
-            return;
+            skip(Skip::MissingProgram("openssl".into()));
         }
         let bytes = std::fs::read(path).unwrap();
         assert!(bytes.len() as u64 >= MIN_KEY_BYTES);

@@ -503,6 +503,14 @@ pub struct ExecRequest {
     pub tty: Option<Size>,
 }
 
+impl ExecRequest {
+    /// Returns a request to run `command` without a terminal, in the default directory and environment.
+    pub fn new(command: impl IntoIterator<Item = impl ToString>) -> Self {
+        let command = command.into_iter().map(|word| word.to_string()).collect();
+        Self { command, environment: BTreeMap::new(), cwd: None, tty: None }
+    }
+}
+
 /// Size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Size {

@@ -256,6 +256,7 @@ impl Program {
     /// # Errors
     /// [`CommandError::Missing`].
     pub fn command(&self) -> Result<Command, CommandError> {
+        tracing::debug!("running {}", self.argv().join(" "));
         let root = self.root.as_deref();
         let missing = || CommandError::Missing { program: self.name(), package: self.package };
         let mut command = Command::new(find_in(root, &self.name).ok_or_else(missing)?);

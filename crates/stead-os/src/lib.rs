@@ -14,6 +14,7 @@ pub mod loops;
 pub mod mountinfo;
 pub mod origin;
 pub mod packet;
+pub mod poll;
 #[cfg(feature = "qmp")]
 pub mod qmp;
 mod resolve;

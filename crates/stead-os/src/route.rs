@@ -190,6 +190,10 @@ mod tests {
     use super::*;
     use rustix::thread::{UnshareFlags, unshare_unsafe};
     use std::process::Command;
+    use stead_testkit::{
+        skip::{Skip, skip},
+        stead_test,
+    };
 
     #[test]
     fn routed_networks_are_prefixes_or_addresses() {
@@ -199,7 +203,7 @@ mod tests {
         assert!(matches!(parse_networks("rack"), Err(RouteError::Setting(_))));
     }
 
-    #[test]
+    #[stead_test(host, programs("ip"))]
     fn the_default_route_is_not_a_route_to_a_node() {
         let in_new_namespace = || {
             // SAFETY: only the network namespace is unshared, not the descriptor table.
@@ -227,7 +231,7 @@ mod tests {
             Routes::open().ok()
         };
         let Some(routes) = std::thread::spawn(in_new_namespace).join().unwrap() else {
-            return println!("SKIP the_default_route_is_not_a_route_to_a_node: needs root and ip");
+            skip(Skip::Other("cannot create a network namespace".into()));
         };
         let check =
             |address: &str, routed| routes.check(address.parse().unwrap(), &parse_networks(routed).unwrap());

@@ -16,7 +16,7 @@ use http_body_util::Full;
 use hyper::{Request, Response, StatusCode, body::Bytes, service::service_fn};
 use hyper_util::rt::TokioIo;
 use std::{convert::Infallible, fmt::Write as _, time::Duration};
-use stead_agent::lobby::Lobby;
+use stead_http::limiter::HandshakeLimiter;
 use stead_model::agent::{EngineState, EngineStatus};
 use tokio::{
     net::TcpListener,
@@ -155,13 +155,13 @@ pub fn about(engine: &EngineStatus) -> String {
 
 /// Answers for as long as it is not dropped.
 pub async fn serve(listener: TcpListener, view: watch::Receiver<View>) {
-    let mut open = Lobby::new(CONNECTIONS);
+    let mut open = HandshakeLimiter::new(CONNECTIONS);
     loop {
         let Ok((stream, from)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let (view, seat) = (view.clone(), open.enter(from.ip()));
+        let (view, seat) = (view.clone(), open.admit(from.ip()));
         tokio::spawn(async move {
             let service = service_fn(|request| {
                 let answer = answer(&request, &view.borrow());
@@ -171,7 +171,7 @@ pub async fn serve(listener: TcpListener, view: watch::Receiver<View>) {
                 .keep_alive(false)
                 .max_buf_size(HEAD_BYTES)
                 .serve_connection(TokioIo::new(stream), service);
-            seat.during(timeout(REQUEST, connection)).await;
+            seat.run(timeout(REQUEST, connection)).await;
         });
     }
 }

@@ -11,46 +11,6 @@ use std::{
 };
 use stead_os::command::find;
 
-/// Reports that a test is skipped, and why, in the form that the test runner reads.
-pub fn skipped(test: &str, why: &str) {
-    println!("SKIP {test}: {why}");
-}
-
-/// Whether `make faults` runs the tests, which has time for what takes minutes.
-pub fn has_time() -> bool {
-    std::env::var_os("STEAD_TEST_FAULTS").is_some()
-}
-
-/// Whether a test is left to `make faults`; reports it as skipped then.
-pub fn lacks_time(test: &str) -> bool {
-    if !has_time() {
-        skipped(test, "`make faults` runs it");
-    }
-    !has_time()
-}
-
-/// Whether one of these programs is not installed; reports the test as skipped then.
-pub fn lacks_programs(test: &str, programs: &[&str]) -> bool {
-    let missing = missing(programs);
-    if let Some(missing) = missing {
-        skipped(test, &format!("{missing} is not installed"));
-    }
-    missing.is_some()
-}
-
-fn missing<'p>(programs: &[&'p str]) -> Option<&'p str> {
-    programs.iter().copied().find(|p| find(p).is_none())
-}
-
-/// Whether this is not root, or one of these programs is not installed; reports the test as skipped then.
-pub fn lacks_root_or_programs(test: &str, programs: &[&str]) -> bool {
-    if !rustix::process::geteuid().is_root() {
-        skipped(test, "needs root");
-        return true;
-    }
-    lacks_programs(test, programs)
-}
-
 /// A program of this host, also from the directories for root, without standard input.
 pub fn command(program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(find(program).unwrap_or_else(|| program.into()));
@@ -239,9 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_are_found_or_missed() {
-        assert_eq!(missing(&["sh"]), None);
-        assert_eq!(missing(&["sh", "stead-no-such-program", "x"]), Some("stead-no-such-program"));
+    fn run_returns_standard_output() {
         assert_eq!(run("sh", &["-c", "echo $0", "a b"]), "a b\n");
     }
 }

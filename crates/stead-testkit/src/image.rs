@@ -18,8 +18,7 @@ pub struct TinyImage {
 const BUSYBOX: &str = "/bin/busybox";
 
 /// An init that ends on SIGPWR, by which the engines ask a container to shut down.
-const INIT: &str =
-    "#!/bin/sh\ntrap 'exit 0' PWR TERM\necho tiny > /dev/console\nwhile true; do sleep 1 & wait $!; done\n";
+const INIT: &str = "#!/bin/sh\ntrap 'exit 0' PWR TERM\necho tiny > /dev/console\nwhile true; do sleep 86400 & wait $!; done\n";
 
 /// The same with an address by DHCP, which it asks for under its name.
 const NETWORKED: &str = r#"#!/bin/sh
@@ -27,7 +26,7 @@ trap 'exit 0' PWR TERM
 ip link set lo up
 ip link set eth0 up
 udhcpc -f -S -t 9 -A 1 -i eth0 -x "hostname:$(hostname)" -s /etc/lease &
-while true; do sleep 1 & wait $!; done
+while true; do sleep 86400 & wait $!; done
 "#;
 
 /// What is done with a lease.

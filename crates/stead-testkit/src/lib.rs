@@ -15,6 +15,10 @@ pub mod host;
 pub mod image;
 pub mod initrd;
 pub mod kill;
+pub mod needs;
 pub mod parts;
 pub mod released;
+pub mod skip;
 pub mod wait;
+
+pub use stead_test_macros::stead_test;

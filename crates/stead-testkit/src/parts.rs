@@ -3,6 +3,7 @@
 //!
 //! The test runner (`cargo xtask test`) reads the lines printed here and counts each part as a test.
 
+use crate::skip::Skip;
 use std::{
     any::Any,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -42,6 +43,10 @@ impl Parts {
                 (self.report)(format!("{MARK}{name}: ok {seconds:.3}"));
                 Some(result)
             }
+            Err(panic) if panic.is::<Skip>() => {
+                self.skip(name, *panic.downcast().expect("its type was checked"));
+                None
+            }
             Err(panic) => {
                 (self.report)(format!("{MARK}{name}: FAIL {seconds:.3}: {}", reason(&*panic)));
                 self.failed.push(name.to_owned());
@@ -51,8 +56,8 @@ impl Parts {
     }
 
     /// Reports a part that cannot run here, and why.
-    pub fn skip(&mut self, name: &str, why: &str) {
-        (self.report)(format!("{MARK}{name}: SKIP 0: {why}"));
+    pub fn skip(&mut self, name: &str, reason: Skip) {
+        (self.report)(format!("{MARK}{name}: SKIP 0: {}", serde_json::json!(reason)));
     }
 
     /// Whether a part has failed.
@@ -91,7 +96,7 @@ mod tests {
         assert_eq!(parts.run("two", || -> i32 { panic!("broken") }), None);
         assert!(parts.any_failed());
         assert_eq!(parts.run("three", || 3), Some(3));
-        parts.skip("four", "no four here");
+        assert_eq!(parts.run("four", || -> i32 { std::panic::resume_unwind(Box::new(Skip::NotRoot)) }), None);
         let end = catch_unwind(|| parts.end()).unwrap_err();
         assert_eq!(reason(&*end), "failed: two");
         let lines = LINES
@@ -106,7 +111,7 @@ mod tests {
                 "PART one: ok 0.000",
                 "PART two: FAIL 0.000: broken",
                 "PART three: ok 0.000",
-                "PART four: SKIP 0: no four here"
+                r#"PART four: SKIP 0: "NotRoot""#
             ]
         );
         Parts::new().end();

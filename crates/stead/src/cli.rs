@@ -72,25 +72,25 @@ verb_list! {
     Down(verbs::down::Down),
     Status(verbs::status::Status),
     Ls(verbs::ls::Ls),
+    Scale(verbs::scale::Scale),
+    Stop(verbs::stop::Stop),
+    Start(verbs::start::Start),
+    Reboot(verbs::reboot::Reboot),
+    Reset(verbs::reset::Reset),
+    Save(verbs::save::Save),
+    Kubernetes(verbs::kubernetes::Kubernetes),
     Exec(verbs::exec::Exec),
     Shell(verbs::shell::Shell),
     Logs(verbs::logs::Logs),
     Cp(verbs::cp::Cp),
     Console(verbs::console::Console),
-    Reboot(verbs::reboot::Reboot),
-    Stop(verbs::stop::Stop),
-    Start(verbs::start::Start),
-    Reset(verbs::reset::Reset),
-    Scale(verbs::scale::Scale),
+    Env(verbs::env::Env),
+    Kubeconfig(verbs::kubeconfig::Kubeconfig),
+    Token(verbs::token::Token),
+    Inventory(verbs::inventory::Inventory),
     Graph(verbs::graph::Graph),
     Net(verbs::net::Net),
     Capture(verbs::capture::Capture),
-    Save(verbs::save::Save),
-    Env(verbs::env::Env),
-    Inventory(verbs::inventory::Inventory),
-    Kubeconfig(verbs::kubeconfig::Kubeconfig),
-    Token(verbs::token::Token),
-    Kubernetes(verbs::kubernetes::Kubernetes),
     Machine(verbs::machine::Machine),
     Switch(verbs::switch::Switch),
     Pod(verbs::pod::Pod),
@@ -142,6 +142,9 @@ pub struct Cli {
     /// Where images and clusters are kept [default: $STEAD_STATE_DIR, else /var/lib/stead]
     #[arg(long, global = true, display_order = 900, value_hint = ValueHint::DirPath, value_name = "DIR")]
     state_dir: Option<PathBuf>,
+    /// Log the commands that Stead runs and the requests that it sends (see also $STEAD_LOG)
+    #[arg(long, global = true, display_order = 901)]
+    verbose: bool,
     #[command(subcommand)]
     verb: Verb,
 }
@@ -205,7 +208,7 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
         // Help and hints have words of all verbs, which are made only now.
         let mut all = command();
         all.build();
-        all.try_get_matches_from(arguments)
+        crate::help::with_groups(all).try_get_matches_from(arguments)
     });
     let parsed = matches.and_then(|mut m| {
         let json = wants_json(&m);
@@ -215,6 +218,11 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
         Ok(parsed) => parsed,
         Err(error) => return usage(&error, arguments, context.terminals, &output),
     };
+    // `status --verbose` predates the global flag and only adds details to the table.
+    let verbose = cli.verbose && !matches!(cli.verb, Verb::Status(_));
+    if let Err(e) = crate::logging::init(verbose, context.log_filter.as_deref(), &output) {
+        return error::report(&e, &output, json);
+    }
     let state_dir = cli.state_dir.as_ref().or(context.state_dir.as_ref());
     let state_dir = context.absolute(state_dir.map_or(STATE_DIR.as_ref(), PathBuf::as_path));
     let own = match &context.home {

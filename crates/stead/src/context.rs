@@ -32,6 +32,8 @@ pub struct Context {
     pub registry_credentials: Vec<PathBuf>,
     /// The effective user is root.
     pub is_root: bool,
+    /// `STEAD_LOG`: the filter for diagnostic logging.
+    pub log_filter: Option<String>,
     /// The standard streams that are terminals.
     pub terminals: Terminals,
     /// The width of help; the terminal's when absent.
@@ -72,6 +74,7 @@ impl Context {
                 None => credentials(path("XDG_RUNTIME_DIR"), path("DOCKER_CONFIG"), path("HOME")),
             },
             is_root: rustix::process::geteuid().is_root(),
+            log_filter: text("STEAD_LOG"),
             terminals: Terminals {
                 stdin: io::stdin().is_terminal(),
                 stdout: io::stdout().is_terminal(),

@@ -3,10 +3,12 @@
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::Arc,
 };
+use stead_testkit::needs::{DESCRIBE, NEEDS_PREFIX, Needs, RUN_VARIABLE, Tier};
 
 /// A built test binary.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,6 +32,7 @@ pub struct Test {
     pub binary: Arc<Binary>,
     /// Its name in the binary.
     pub name: String,
+    pub needs: Needs,
 }
 
 impl Test {
@@ -111,21 +114,36 @@ fn read(messages: &str, workspace: &Path) -> Result<Vec<Binary>> {
     Ok(binaries)
 }
 
+/// Lists the tests of a binary with their declarations.
 fn list(binary: Arc<Binary>) -> Result<Vec<Test>> {
-    let output = Command::new(&binary.file)
-        .args(["--list", "--format", "terse"])
-        .current_dir(&binary.folder)
-        .stdin(Stdio::null())
-        .output()
-        .with_context(|| format!("cannot run {}", binary.file.display()))?;
-    ensure!(output.status.success(), "{} does not list its tests", binary.file.display());
+    let stdout = |arguments: &[&str]| -> Result<String> {
+        let output = Command::new(&binary.file)
+            .args(arguments)
+            .env(RUN_VARIABLE, DESCRIBE)
+            .current_dir(&binary.folder)
+            .stdin(Stdio::null())
+            .output()
+            .with_context(|| format!("cannot run {}", binary.file.display()))?;
+        ensure!(output.status.success(), "{} {} failed", binary.file.display(), arguments.join(" "));
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    // Declared tests are the ignored ones. In this mode they print their needs and return.
+    let mut declared = BTreeMap::new();
+    for line in stdout(&["--ignored", "--nocapture"])?.lines() {
+        if let Some((name, needs)) = line.strip_prefix(NEEDS_PREFIX).and_then(|line| line.split_once(' ')) {
+            declared.insert(name.to_owned(), serde_json::from_str(needs)?);
+        }
+    }
+    let undeclared = Needs::new(if binary.integration.is_some() { Tier::Files } else { Tier::Unit });
     let mut tests = Vec::new();
-    for line in String::from_utf8(output.stdout)?.lines() {
+    for line in stdout(&["--list", "--format", "terse"])?.lines() {
         let Some(name) = line.strip_suffix(": test") else {
             bail!("{} lists {line:?}, which is not a test", binary.file.display());
         };
-        tests.push(Test { binary: binary.clone(), name: name.to_owned() });
+        let needs = declared.remove(name).unwrap_or_else(|| undeclared.clone());
+        tests.push(Test { binary: binary.clone(), name: name.to_owned(), needs });
     }
+    ensure!(declared.is_empty(), "declarations without a test: {:?}", declared.keys());
     Ok(tests)
 }
 
@@ -144,7 +162,9 @@ mod tests {
         let [unit, it] = &found[..] else { panic!("{found:?}") };
         assert_eq!((unit.file.to_str(), &unit.integration), (Some("/t/a-1"), &None));
         assert_eq!((it.package.as_str(), it.folder.to_str()), ("a", Some("/w/crates/a")));
-        let of = |binary| Test { binary: Arc::new(binary), name: "m::t".into() }.full_name();
+        let of = |binary| {
+            Test { binary: Arc::new(binary), name: "m::t".into(), needs: Needs::files() }.full_name()
+        };
         let names: Vec<String> = found.into_iter().map(of).collect();
         assert_eq!(names, ["a::m::t", "a::it::m::t"]);
         assert!(read("not json", Path::new("/w")).is_err());

@@ -1,26 +1,21 @@
-//! The test runner: every test in its own process, tests that use the same resources not at once, the longest first.
+//! The test runner. It runs each test in its own process, longest first, and keeps tests that share a resource apart.
 //!
-//! Owns which tests run, in which order, and their report. [`rules`] says by a test's name what it needs. Nothing is
-//! tried twice: a test that fails sometimes is a failing test.
+//! Tests declare their needs with `#[stead_test]`. There are no retries: a flaky test is a failing test.
 
 mod binaries;
+mod budget;
 mod process;
 mod report;
-mod rules;
 mod schedule;
 
 use anyhow::{Context, Result, bail};
 use binaries::Test;
+use budget::Budget;
 use clap::Args;
 use process::{Outcome, Part};
 use schedule::{Limits, Queue};
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-    process::ExitCode,
-    sync::Arc,
-    time::Instant,
-};
+use std::{collections::BTreeMap, path::PathBuf, process::ExitCode, sync::Arc, time::Instant};
+use stead_testkit::needs::Run;
 use tokio::{
     signal::unix::{SignalKind, signal},
     task::JoinSet,
@@ -31,6 +26,12 @@ use tokio::{
 pub struct Options {
     /// Only tests whose name, as `crate::module::test`, contains one of these.
     filters: Vec<String>,
+    /// Which tests to run: fast, standard or long.
+    #[arg(long, default_value = "standard", value_parser = parse_run)]
+    run: Run,
+    /// Fail every skipped test whose reason is not allowed in CI.
+    #[arg(long)]
+    deny_skips: bool,
     /// Profile to build the tests in.
     #[arg(long, default_value = "dev")]
     profile: String,
@@ -45,11 +46,15 @@ pub struct Options {
     out: PathBuf,
 }
 
-/// A test with its rule, before it runs.
+fn parse_run(name: &str) -> Result<Run> {
+    Run::ALL.into_iter().find(|run| run.name() == name).context("expected fast, standard or long")
+}
+
+/// A test that has not run yet.
 #[derive(Debug)]
 struct Planned {
     test: Test,
-    rule: rules::Rule,
+    budget: Budget,
 }
 
 /// A test after its run.
@@ -73,26 +78,27 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     for manifest in &options.manifests {
         tests.extend(binaries::build(manifest, &options.profile)?);
     }
+    tests.retain(|test| test.needs.belongs_to(options.run));
     tests.retain(|t| {
         options.filters.is_empty() || options.filters.iter().any(|f| t.full_name().contains(f.as_str()))
     });
     if tests.is_empty() {
-        bail!("no test matches the filters");
+        bail!("no test of the {} run matches the filters", options.run.name());
     }
     let expected = report::expected(&options.out)?;
     let planned: Vec<Planned> = tests
         .into_iter()
         .map(|test| {
-            let mut rule = rules::of(&test.full_name());
+            let mut budget = Budget::new(&test.needs, options.run);
             if let Some(seconds) = expected.get(&test.full_name()) {
-                rule.expected_s = *seconds;
+                budget.expected_s = *seconds;
             }
-            Planned { test, rule }
+            Planned { test, budget }
         })
         .collect();
     if options.list {
         for p in &planned {
-            println!("{:<10} {:>7.2} s  {}", p.rule.tier.name(), p.rule.expected_s, p.test.full_name());
+            println!("{:<10} {:>7.2} s  {}", p.budget.tier.name(), p.budget.expected_s, p.test.full_name());
         }
         return Ok(ExitCode::SUCCESS);
     }
@@ -102,20 +108,21 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let ran = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?
-        .block_on(run_all(planned, &options.out))?;
+        .block_on(run_all(planned, options))?;
     report::write(&options.out, &ran)?;
     print!("{}", report::summary(&ran, begun.elapsed().as_secs_f64()));
-    let failed = ran.iter().any(|r| matches!(r.outcome, Outcome::Failed(_)));
-    Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    let [_, failed, _] = report::tally(&ran);
+    Ok(if failed > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Runs the tests until none is left or a signal ends this process.
-async fn run_all(planned: Vec<Planned>, out: &Path) -> Result<Vec<Ran>> {
+async fn run_all(planned: Vec<Planned>, options: &Options) -> Result<Vec<Ran>> {
+    let &Options { run, deny_skips, ref out, .. } = options;
     let planned: Vec<Arc<Planned>> = planned.into_iter().map(Arc::new).collect();
     let limits = Limits::here();
     let total = planned.len();
     println!("test: {total} tests, {} processors, {} MiB for engines", limits.processors, limits.memory_mib);
-    let mut queue = Queue::new(planned.iter().map(|p| p.rule.clone()).collect(), limits);
+    let mut queue = Queue::new(planned.iter().map(|p| p.budget.clone()).collect(), limits);
     let mut running: JoinSet<(usize, Ran)> = JoinSet::new();
     let mut ran = Vec::with_capacity(total);
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -126,9 +133,13 @@ async fn run_all(planned: Vec<Planned>, out: &Path) -> Result<Vec<Ran>> {
             let output = out.join("output").join(format!("{}.log", plan.test.full_name().replace("::", ".")));
             running.spawn(async move {
                 let begun = Instant::now();
-                let outcome = process::run(&plan.test, plan.rule.timeout, &output).await;
+                let mut outcome = process::run(&plan.test, run, plan.budget.timeout, &output).await;
                 let seconds = begun.elapsed().as_secs_f64();
-                let parts = process::parts(&report::text(&output));
+                let mut parts = process::parts(&report::text(&output));
+                if deny_skips {
+                    outcome.deny_skip();
+                    parts.iter_mut().for_each(|part| part.outcome.deny_skip());
+                }
                 (n, Ran { plan, seconds, outcome, output, parts })
             });
         }

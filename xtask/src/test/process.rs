@@ -3,7 +3,11 @@
 use super::binaries::Test;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::{fs, io, path::Path, process::Stdio, time::Duration};
-use stead_testkit::parts::MARK;
+use stead_testkit::{
+    needs::{RUN_VARIABLE, Run},
+    parts::MARK,
+    skip::{SKIP_PREFIX, Skip},
+};
 use tokio::process::Command;
 
 /// How a test, or a part of one, ended.
@@ -12,9 +16,25 @@ pub enum Outcome {
     /// It passed.
     Passed,
     /// It cannot run here, for this reason.
-    Skipped(String),
+    Skipped(Skip),
     /// It failed: the exit code, signal or time limit, in a few words.
     Failed(String),
+}
+
+impl Outcome {
+    /// Turns a skip into a failure, unless its reason is allowed in CI.
+    pub fn deny_skip(&mut self) {
+        if let Self::Skipped(reason) = self
+            && reason.allowed_in_ci().is_none()
+        {
+            *self = Self::Failed(format!("skipped, which CI does not allow: {reason}"));
+        }
+    }
+
+    fn skipped(json: &str) -> Self {
+        serde_json::from_str(json)
+            .map_or_else(|_| Self::Failed(format!("invalid skip: {json}")), Self::Skipped)
+    }
 }
 
 /// A part of a test (`stead_testkit::parts`) that has ended.
@@ -41,7 +61,7 @@ pub fn parts(output: &str) -> Vec<Part> {
         let Ok(seconds) = seconds.parse() else { continue };
         let outcome = match word {
             "ok" => Outcome::Passed,
-            "SKIP" => Outcome::Skipped(reason.to_owned()),
+            "SKIP" => Outcome::skipped(reason),
             _ => Outcome::Failed(reason.to_owned()),
         };
         parts.push(Part { name: name.to_owned(), seconds, outcome, lines: begun..n + 1 });
@@ -61,18 +81,19 @@ impl Drop for Group {
 }
 
 /// Runs a test. Dropping the future kills it.
-pub async fn run(test: &Test, timeout: Duration, output: &Path) -> Outcome {
-    match try_run(test, timeout, output).await {
+pub async fn run(test: &Test, run: Run, timeout: Duration, output: &Path) -> Outcome {
+    match try_run(test, run, timeout, output).await {
         Ok(outcome) => outcome,
         Err(error) => Outcome::Failed(format!("cannot run: {error}")),
     }
 }
 
-async fn try_run(test: &Test, timeout: Duration, output: &Path) -> io::Result<Outcome> {
+async fn try_run(test: &Test, run: Run, timeout: Duration, output: &Path) -> io::Result<Outcome> {
     let out = fs::File::create(output)?;
     let folder = &test.binary.folder;
     let mut child = Command::new(&test.binary.file)
-        .args(["--exact", &test.name, "--nocapture"])
+        .args(["--exact", &test.name, "--include-ignored", "--nocapture"])
+        .env(RUN_VARIABLE, run.name())
         .current_dir(folder)
         // The first is what cargo sets; without the second insta would run cargo in each process.
         .env("CARGO_MANIFEST_DIR", folder)
@@ -91,18 +112,12 @@ async fn try_run(test: &Test, timeout: Duration, output: &Path) -> io::Result<Ou
     };
     let status = status?;
     let text = String::from_utf8_lossy(&fs::read(output)?).into_owned();
-    Ok(match skipped(&text) {
+    Ok(match text.lines().find_map(|line| line.strip_prefix(SKIP_PREFIX)) {
         _ if !status.success() => Outcome::Failed(status.to_string()),
-        Some(reason) => Outcome::Skipped(reason),
+        Some(reason) => Outcome::skipped(reason),
         None if ran(&text) => Outcome::Passed,
         None => Outcome::Failed("the binary ran no such test".into()),
     })
-}
-
-/// The reason in the first line `SKIP name: reason`.
-fn skipped(output: &str) -> Option<String> {
-    let line = output.lines().find_map(|l| l.strip_prefix("SKIP "))?;
-    Some(line.split_once(": ").map_or(line, |(_, reason)| reason).to_owned())
 }
 
 /// Whether the harness reports one passed test: a binary that exits with 0 early has proved nothing.
@@ -115,23 +130,28 @@ mod tests {
     use super::*;
     use crate::test::binaries::Binary;
     use std::sync::Arc;
+    use stead_testkit::needs::Needs;
 
     #[test]
-    fn skips_are_read_with_their_reason() {
-        assert_eq!(skipped("\nrunning 1 test\nSKIP a: needs root: no\nok"), Some("needs root: no".into()));
-        assert_eq!(skipped("not SKIP a: b"), None);
+    fn only_listed_skips_pass_in_ci() {
+        let denied = |reason| {
+            let mut outcome = Outcome::Skipped(reason);
+            outcome.deny_skip();
+            matches!(outcome, Outcome::Failed(_))
+        };
+        assert!(denied(Skip::MissingImage("base".into())) && !denied(Skip::NoCgroupV2));
     }
 
     #[test]
     fn parts_are_read_with_their_output() {
-        let output = "running 1 test\nPART up: ok 1.250\nthread panicked\nPART b/c: FAIL 0.5: no: such\nPART d: SKIP 0: not here\nPART of a sentence\nPART x: y\n";
+        let output = "running 1 test\nPART up: ok 1.250\nthread panicked\nPART b/c: FAIL 0.5: no: such\nPART d: SKIP 0: \"NotRoot\"\nPART of a sentence\nPART x: y\n";
         let part = |name: &str, seconds, outcome, lines| Part { name: name.into(), seconds, outcome, lines };
         assert_eq!(
             parts(output),
             [
                 part("up", 1.25, Outcome::Passed, 0..2),
                 part("b/c", 0.5, Outcome::Failed("no: such".into()), 2..4),
-                part("d", 0.0, Outcome::Skipped("not here".into()), 4..5),
+                part("d", 0.0, Outcome::Skipped(Skip::NotRoot), 4..5),
             ]
         );
     }
@@ -168,9 +188,9 @@ mod tests {
             file,
             integration: None,
         };
-        let test = Test { binary: Arc::new(binary), name: "t".into() };
+        let test = Test { binary: Arc::new(binary), name: "t".into(), needs: Needs::files() };
         let output = dir.path().join("output");
-        let outcome = run(&test, timeout, &output).await;
+        let outcome = run(&test, Run::Standard, timeout, &output).await;
         (outcome, fs::read_to_string(output).unwrap())
     }
 
@@ -180,8 +200,8 @@ mod tests {
         let passed = "echo $1 $2; echo 'test result: ok. 1 passed; 0 failed'";
         assert_eq!(outcome(passed, LONG).await.0, Outcome::Passed);
         assert!(outcome(passed, LONG).await.1.starts_with("--exact t\n"));
-        assert_eq!(outcome("echo SKIP t: no root", LONG).await.0, Outcome::Skipped("no root".into()));
-        let failed = outcome("echo SKIP t: no root; exit 101", LONG).await.0;
+        assert_eq!(outcome(r#"echo 'SKIP "NotRoot"'"#, LONG).await.0, Outcome::Skipped(Skip::NotRoot));
+        let failed = outcome(r#"echo 'SKIP "NotRoot"'; exit 101"#, LONG).await.0;
         assert_eq!(failed, Outcome::Failed("exit status: 101".into()));
         assert!(matches!(outcome("exit 0", LONG).await.0, Outcome::Failed(_)));
     }

@@ -1,6 +1,6 @@
 //! Results of a run: a JUnit file, durations for the next run, and the tables at its end.
 
-use super::{Durations, Ran, process::Outcome, rules::Tier};
+use super::{Durations, Ran, process::Outcome};
 use anyhow::{Context, Result};
 use std::{
     collections::BTreeMap,
@@ -8,6 +8,7 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
+use stead_testkit::needs::Tier;
 
 /// How many of the slowest tests are shown.
 const SLOWEST: usize = 20;
@@ -132,7 +133,7 @@ pub fn write(out: &Path, ran: &[Ran]) -> Result<()> {
 }
 
 /// Passed, failed, skipped.
-fn tally(ran: &[Ran]) -> [usize; 3] {
+pub fn tally(ran: &[Ran]) -> [usize; 3] {
     let mut tally = [0; 3];
     for r in counted(ran) {
         tally[match r.outcome {
@@ -169,13 +170,13 @@ pub fn summary(ran: &[Ran], wall_s: f64) -> String {
             out,
             "{:>8.1} s  {:<8}  {}",
             r.seconds,
-            r.plan.rule.tier.name(),
+            r.plan.budget.tier.name(),
             r.plan.test.full_name()
         );
     }
     let _ = writeln!(out, "\n{:<8}  {:>5}  {:>9}", "tier", "tests", "seconds");
     for tier in Tier::ALL {
-        let of: Vec<&Ran> = ran.iter().filter(|r| r.plan.rule.tier == tier).collect();
+        let of: Vec<&Ran> = ran.iter().filter(|r| r.plan.budget.tier == tier).collect();
         let seconds = of.iter().fold(0.0, |sum, r| sum + r.seconds);
         let number: usize = of.iter().map(|r| r.parts.len() + 1).sum();
         let _ = writeln!(out, "{:<8}  {number:>5}  {seconds:>9.1}", tier.name());
@@ -222,7 +223,9 @@ fn junit(ran: &[Ran]) -> String {
             );
             let _ = match r.outcome {
                 Outcome::Passed => writeln!(out, "/>"),
-                Outcome::Skipped(why) => writeln!(out, "><skipped message=\"{}\"/></testcase>", escaped(why)),
+                Outcome::Skipped(why) => {
+                    writeln!(out, "><skipped message=\"{}\"/></testcase>", escaped(&why.to_string()))
+                }
                 Outcome::Failed(why) => {
                     let text = escaped(&text(&r.ran.output));
                     writeln!(out, "><failure message=\"{}\">{text}</failure></testcase>", escaped(why))
@@ -258,10 +261,14 @@ mod tests {
     use crate::test::{
         Planned,
         binaries::{Binary, Test},
+        budget::Budget,
         process::Part,
-        rules,
     };
     use std::sync::Arc;
+    use stead_testkit::{
+        needs::{Needs, Run},
+        skip::Skip,
+    };
 
     fn ran(name: &str, seconds: f64, outcome: Outcome) -> Ran {
         let binary = Binary {
@@ -271,9 +278,9 @@ mod tests {
             file: "/b".into(),
             integration: Some("it".into()),
         };
-        let test = Test { binary: Arc::new(binary), name: name.into() };
-        let rule = rules::of(&test.full_name());
-        let plan = Arc::new(Planned { test, rule });
+        let test = Test { binary: Arc::new(binary), name: name.into(), needs: Needs::files() };
+        let budget = Budget::new(&test.needs, Run::Standard);
+        let plan = Arc::new(Planned { test, budget });
         Ran { plan, seconds, outcome, output: "/nowhere".into(), parts: Vec::new() }
     }
 
@@ -284,7 +291,7 @@ mod tests {
         whole.parts = vec![
             part("one", 4.0, Outcome::Passed),
             part("two", 3.0, Outcome::Failed("no".into())),
-            part("three", 0.0, Outcome::Skipped("not here".into())),
+            part("three", 0.0, Outcome::Skipped(Skip::Other("not here".into()))),
         ];
         let ran = [whole, ran("a", 0.5, Outcome::Passed)];
         assert_eq!(
@@ -305,7 +312,7 @@ mod tests {
         let ran = [
             ran("a", 0.5, Outcome::Passed),
             ran("b", 2.0, Outcome::Failed("exit status: 101".into())),
-            ran("c", 0.1, Outcome::Skipped("needs <root>".into())),
+            ran("c", 0.1, Outcome::Skipped(Skip::Other("needs <root>".into()))),
         ];
         let text = summary(&ran, 2.2);
         let slowest = text.lines().nth(2).unwrap();

@@ -1,7 +1,8 @@
 //! Chooses the next test: the longest of those that fit now.
 
-use super::rules::{Rule, Tier};
+use super::budget::Budget;
 use std::collections::BTreeSet;
+use stead_testkit::needs::Tier;
 
 /// The machine's resources.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +31,7 @@ impl Limits {
             // They mostly wait for the kernel and programs.
             Tier::Host | Tier::Engine => 2,
             // An emulated machine keeps one or two CPUs busy.
-            Tier::Emulated => 1,
+            Tier::Vm => 1,
         }
     }
 
@@ -43,7 +44,7 @@ impl Limits {
 /// The waiting and the running tests.
 #[derive(Debug)]
 pub struct Queue {
-    rules: Vec<Rule>,
+    budgets: Vec<Budget>,
     /// Longest last.
     waiting: Vec<usize>,
     running: BTreeSet<usize>,
@@ -51,18 +52,18 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// A queue of all tests, by their rules.
-    pub fn new(rules: Vec<Rule>, limits: Limits) -> Self {
-        let mut waiting: Vec<usize> = (0..rules.len()).collect();
+    /// A queue of all tests, by their budgets.
+    pub fn new(budgets: Vec<Budget>, limits: Limits) -> Self {
+        let mut waiting: Vec<usize> = (0..budgets.len()).collect();
         // Emulated tests run one after the other: started late, they would delay the end.
-        let key = |n: &usize| (rules[*n].tier == Tier::Emulated, rules[*n].expected_s);
+        let key = |n: &usize| (budgets[*n].tier == Tier::Vm, budgets[*n].expected_s);
         waiting.sort_by(|a, b| key(a).0.cmp(&key(b).0).then(key(a).1.total_cmp(&key(b).1)).then(b.cmp(a)));
-        Self { rules, waiting, running: BTreeSet::new(), limits }
+        Self { budgets, waiting, running: BTreeSet::new(), limits }
     }
 
     /// Takes the next test that fits now.
     pub fn next(&mut self) -> Option<usize> {
-        let at = self.waiting.iter().rposition(|n| self.fits(&self.rules[*n]))?;
+        let at = self.waiting.iter().rposition(|n| self.fits(&self.budgets[*n]))?;
         let n = self.waiting.remove(at);
         self.running.insert(n);
         Some(n)
@@ -78,40 +79,41 @@ impl Queue {
         self.running.iter().copied()
     }
 
-    fn fits(&self, rule: &Rule) -> bool {
-        let running = || self.running.iter().map(|n| &self.rules[*n]);
+    fn fits(&self, budget: &Budget) -> bool {
+        let running = || self.running.iter().map(|n| &self.budgets[*n]);
         if self.running.is_empty() {
             return true;
         }
-        let same_tier = running().filter(|r| r.tier == rule.tier).count();
+        let same_tier = running().filter(|r| r.tier == budget.tier).count();
         let memory: u64 = running().map(|r| r.memory_mib).sum();
         self.running.len() < self.limits.all()
-            && same_tier < self.limits.of(rule.tier)
-            && (rule.memory_mib == 0 || memory + rule.memory_mib <= self.limits.memory_mib)
-            && rule.alone.is_none_or(|what| running().all(|r| r.alone != Some(what)))
+            && same_tier < self.limits.of(budget.tier)
+            && (budget.memory_mib == 0 || memory + budget.memory_mib <= self.limits.memory_mib)
+            && running().all(|r| r.exclusive.iter().all(|resource| !budget.exclusive.contains(resource)))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test::rules;
+    use stead_testkit::needs::{Needs, Run};
 
     const LIMITS: Limits = Limits { processors: 2, memory_mib: 4096 };
 
-    fn rule(tier: Tier, expected_s: f64, memory_mib: u64, alone: Option<&'static str>) -> Rule {
-        Rule { tier, expected_s, memory_mib, alone, ..rules::of("") }
+    fn budget(tier: Tier, expected_s: f64, memory_mib: u64, exclusive: Option<&str>) -> Budget {
+        let needs = Needs::new(tier).exclusive(exclusive.as_slice());
+        Budget { expected_s, memory_mib, ..Budget::new(&needs, Run::Standard) }
     }
 
     #[test]
     fn the_longest_that_fits_is_next() {
         let mut q = Queue::new(
             vec![
-                rule(Tier::Unit, 1.0, 0, None),
-                rule(Tier::Emulated, 5.0, 1024, None),
-                rule(Tier::Unit, 9.0, 0, None),
-                rule(Tier::Emulated, 50.0, 1024, None),
-                rule(Tier::Unit, 3.0, 0, None),
+                budget(Tier::Unit, 1.0, 0, None),
+                budget(Tier::Vm, 5.0, 1024, None),
+                budget(Tier::Unit, 9.0, 0, None),
+                budget(Tier::Vm, 50.0, 1024, None),
+                budget(Tier::Unit, 3.0, 0, None),
             ],
             LIMITS,
         );
@@ -126,9 +128,9 @@ mod tests {
     fn memory_and_exclusive_resources_are_respected() {
         let mut q = Queue::new(
             vec![
-                rule(Tier::Engine, 9.0, 3000, Some("loops")),
-                rule(Tier::Host, 8.0, 0, Some("loops")),
-                rule(Tier::Engine, 7.0, 2000, None),
+                budget(Tier::Engine, 9.0, 3000, Some("loops")),
+                budget(Tier::Host, 8.0, 0, Some("loops")),
+                budget(Tier::Engine, 7.0, 2000, None),
             ],
             LIMITS,
         );
@@ -140,7 +142,7 @@ mod tests {
     #[test]
     fn a_test_that_needs_more_than_the_machine_has_runs_alone() {
         let mut q = Queue::new(
-            vec![rule(Tier::Engine, 9.0, 30_000, None), rule(Tier::Engine, 1.0, 30_000, None)],
+            vec![budget(Tier::Engine, 9.0, 30_000, None), budget(Tier::Engine, 1.0, 30_000, None)],
             LIMITS,
         );
         assert_eq!([q.next(), q.next()], [Some(0), None]);

@@ -234,6 +234,8 @@ impl Client {
     /// 127.
     pub async fn exec(&self, request: &ExecRequest) -> Result<ExecSession, ClientError> {
         let operation = "run a command";
+        // The arguments may be the user's, and may contain secrets.
+        tracing::debug!("{}: running {}", self.node(), request.command.first().map_or("", String::as_str));
         let first = Frame::Request(request.clone());
         // Before the connection, so that the node is not left waiting.
         if let Err(FrameError::TooLong { length }) = frame::encode(&first, &mut BytesMut::new()) {

@@ -402,6 +402,7 @@ mod tests {
     use super::*;
     use crate::{digest, testing::Server};
     use stead_model::Failure;
+    use stead_testkit::stead_test;
 
     fn archive(entries: &[(&str, u32, &str)]) -> Vec<u8> {
         let mut builder =
@@ -429,13 +430,8 @@ mod tests {
         stead_model::Recipe::from_yaml("x.yaml", &text).unwrap().programs.remove(0)
     }
 
-    #[test]
+    #[stead_test(files, programs("curl"))]
     fn downloads_are_what_was_meant_or_refused() {
-        const TEST: &str = "downloads_are_what_was_meant_or_refused";
-        if std::process::Command::new("curl").arg("--version").output().is_err() {
-            println!("SKIP {TEST}: curl is not installed");
-            return;
-        }
         let script = "#!/bin/sh\necho hello\n";
         let tar = archive(&[
             ("v1/tool", 0o755, script),

@@ -2,17 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, process::Command};
 use stead_image::{BuildOutcome, BuildRequest, Store, build, plan};
-
-pub fn missing(test: &str, tools: &[&str]) -> bool {
-    for tool in tools {
-        let version = if tool.contains("squashfs") { "-version" } else { "--version" };
-        if Command::new(tool).arg(version).output().is_err() {
-            println!("SKIP {test}: {tool} is not installed");
-            return true;
-        }
-    }
-    false
-}
+use stead_testkit::stead_test;
 
 pub const RECIPE: &str = "name: pause\nkind: container\nbase: scratch\nprograms:\n- {path: pause}\n\
     files:\n- {path: /etc/pause.conf, contents: \"x\\n\"}\n- {path: /tmp, directory: true, mode: \"1777\"}\n\
@@ -46,11 +36,8 @@ pub fn archive(store: &Store, outcome: &BuildOutcome) -> PathBuf {
     store.blob(&outcome.manifest.container.as_ref().unwrap().archive.digest)
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn a_container_image_is_the_same_twice_and_a_base_for_others() {
-    if missing("a_container_image_is_the_same_twice_and_a_base_for_others", &["mksquashfs", "unsquashfs"]) {
-        return;
-    }
     let bench = Bench::new();
     let (one, two) = (Store::open(&bench.path("one")).unwrap(), Store::open(&bench.path("two")).unwrap());
     let steps: Vec<String> =
@@ -84,11 +71,8 @@ fn a_container_image_is_the_same_twice_and_a_base_for_others() {
     assert_eq!((mode("usr/local/bin/pause"), mode("tmp")), (0o755, 0o1777));
 }
 
-#[test]
+#[stead_test(files, programs("skopeo"))]
 fn skopeo_reads_it_as_an_oci_layout_and_as_docker_save_writes() {
-    if missing("skopeo_reads_it_as_an_oci_layout_and_as_docker_save_writes", &["skopeo"]) {
-        return;
-    }
     let bench = Bench::new();
     let store = Store::open(&bench.path("s")).unwrap();
     let outcome = bench.build(&store, RECIPE);

@@ -3,21 +3,10 @@
 use std::{fs, path::Path, process::Command};
 use stead_image::{BuildRequest, ImageError, Store, build, bzimage, cpio, digest};
 use stead_model::Failure;
-
-/// Whether a test cannot run here; prints the reason.
-fn cannot_run(test: &str) -> bool {
-    if !rustix::process::geteuid().is_root() {
-        println!("SKIP {test}: not root");
-        return true;
-    }
-    for tool in ["mmdebstrap", "mksquashfs", "depmod", "dpkg-deb"] {
-        if Command::new(tool).arg("--version").output().is_err() {
-            println!("SKIP {test}: {tool} is not installed");
-            return true;
-        }
-    }
-    false
-}
+use stead_testkit::{
+    skip::{Skip, skip},
+    stead_test,
+};
 
 fn recipe(dir: &Path, yaml: &str) -> BuildRequest {
     fs::write(dir.join("r.yaml"), yaml).unwrap();
@@ -29,12 +18,8 @@ fn recipe(dir: &Path, yaml: &str) -> BuildRequest {
 
 /// Builds the whole image twice, in two stores, with packages that generate keys when installed: every bit is the same,
 /// the kernel has a PVH entry, the initrd has modules in a valid order, and the layers contain them.
-#[test]
+#[stead_test(host, programs("mmdebstrap", "mksquashfs", "depmod", "dpkg-deb"))]
 fn a_debian_image_has_no_secrets_and_is_bit_identical_when_built_twice() {
-    const TEST: &str = "a_debian_image_has_no_secrets_and_is_bit_identical_when_built_twice";
-    if cannot_run(TEST) {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let yaml = "name: d\nbase: {debian: {suite: trixie, packages: [kmod, openssh-server, ssl-cert]}}\n\
         kernel: {package: linux-image-cloud-amd64, initrd_modules: [xfs]}\n";
@@ -43,8 +28,7 @@ fn a_debian_image_has_no_secrets_and_is_bit_identical_when_built_twice() {
     let two = Store::open(&dir.path().join("two")).unwrap();
     let first = match on_build_host(|| build(&one, &request, &mut |_| ())) {
         Err(e @ ImageError::Mirror { .. }) => {
-            println!("SKIP {TEST}: {e}");
-            return;
+            skip(Skip::Unreachable(format!("the Debian mirror: {e}")));
         }
         other => other.unwrap(),
     };
@@ -156,12 +140,8 @@ fn nothing_of_the_build_host(base: &Path, files: &Path, dir: &Path) {
     }
 }
 
-#[test]
+#[stead_test(host, programs("mmdebstrap", "mksquashfs", "depmod", "dpkg-deb"))]
 fn mistakes_and_dead_mirrors_are_distinguished() {
-    const TEST: &str = "mistakes_and_dead_mirrors_are_distinguished";
-    if cannot_run(TEST) {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(&dir.path().join("s")).unwrap();
     let fails = |yaml: &str| build(&store, &recipe(dir.path(), yaml), &mut |_| ()).unwrap_err();
@@ -172,8 +152,7 @@ fn mistakes_and_dead_mirrors_are_distinguished() {
 
     let e = fails("name: d\nbase: {debian: {suite: trixie, packages: [stead-no-such-package]}}\n");
     if let ImageError::Mirror { .. } = e {
-        println!("SKIP {TEST}: {e}");
-        return;
+        skip(Skip::Unreachable(format!("the Debian mirror: {e}")));
     }
     assert!(e.is_bad_input(), "{e}");
     assert_eq!(e.to_string(), "no package stead-no-such-package in Debian trixie");

@@ -1,6 +1,6 @@
 //! Container images that nodes import at boot: one layer of archives with uncompressed layers, from recipes and layouts.
 
-use crate::container::{Bench, RECIPE, archive, missing};
+use crate::container::{Bench, RECIPE, archive};
 use serde_json::Value;
 use std::{
     fs,
@@ -9,6 +9,7 @@ use std::{
 };
 use stead_image::{Store, images::build_layer, plan};
 use stead_model::{images::ImageSource, manifest::Layer};
+use stead_testkit::stead_test;
 
 /// The archives in the layer, by name.
 fn archives(bench: &Bench, store: &Store, layer: &Layer) -> Vec<PathBuf> {
@@ -40,11 +41,8 @@ fn contents(archive: &Path) -> (Vec<String>, String) {
     (manifests.iter().map(name).collect(), manifest["layers"][0]["mediaType"].as_str().unwrap().to_owned())
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn images_of_a_cluster_become_one_layer() {
-    if missing("images_of_a_cluster_become_one_layer", &["mksquashfs", "unsquashfs"]) {
-        return;
-    }
     const PLAIN: &str = "application/vnd.oci.image.layer.v1.tar";
     let bench = Bench::new();
     let store = Store::open(&bench.path("store")).unwrap();
@@ -89,11 +87,8 @@ fn images_of_a_cluster_become_one_layer() {
     }
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn a_node_image_has_its_images_in_a_layer() {
-    if missing("a_node_image_has_its_images_in_a_layer", &["mksquashfs", "unsquashfs"]) {
-        return;
-    }
     let bench = Bench::new();
     let store = Store::open(&bench.path("store")).unwrap();
     fs::write(bench.path("pause.yaml"), RECIPE).unwrap();

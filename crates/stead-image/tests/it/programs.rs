@@ -9,18 +9,10 @@ use std::{
 };
 use stead_image::{BuildOutcome, BuildRequest, ImageError, Progress, Store, build, plan};
 use stead_model::{Failure, GoVersion};
-
-/// Says why a test cannot run here.
-fn tools_missing(test: &str, tools: &[&str]) -> bool {
-    for tool in tools {
-        let version = if *tool == "go" { "version" } else { "-version" };
-        if Command::new(tool).arg(version).output().is_err() {
-            println!("SKIP {test}: {tool} is not installed");
-            return true;
-        }
-    }
-    false
-}
+use stead_testkit::{
+    skip::{Skip, require_programs, skip},
+    stead_test,
+};
 
 const SQUASHFS: [&str; 2] = ["mksquashfs", "unsquashfs"];
 const WITH_GO: [&str; 3] = ["mksquashfs", "unsquashfs", "go"];
@@ -99,12 +91,9 @@ fn unpacked(squashfs: &Path, to: &Path) {
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
 }
 
-#[test]
+#[stead_test(files)]
 fn a_go_module_becomes_a_layer_with_all_names_of_its_program() {
-    const TEST: &str = "a_go_module_becomes_a_layer_with_all_names_of_its_program";
-    if tools_missing(TEST, &WITH_GO) {
-        return;
-    }
+    require_programs(&WITH_GO);
     let bench = Bench::new();
     let recipe = "- go:\n    dir: multi\n    packages: [{path: ., name: control, links: [api, etcd]}]\n    \
         variables: {main.version: v1.2.3}\n  to: /opt/bin\n";
@@ -153,12 +142,9 @@ fn a_go_module_becomes_a_layer_with_all_names_of_its_program() {
     assert_eq!(made(&bench.build(&two).unwrap()), Vec::<&str>::new());
 }
 
-#[test]
+#[stead_test(files)]
 fn what_is_wrong_with_a_go_module_is_said() {
-    const TEST: &str = "what_is_wrong_with_a_go_module_is_said";
-    if tools_missing(TEST, &WITH_GO) {
-        return;
-    }
+    require_programs(&WITH_GO);
     let bench = Bench::new();
     let go = |keys: &str| format!("- go: {{dir: multi, {keys}}}\n");
     let says = |programs: &str, expected: &str| {
@@ -200,12 +186,9 @@ fn what_is_wrong_with_a_go_module_is_said() {
 }
 
 /// Go is interrupted, and what it started, when the build fails elsewhere.
-#[test]
+#[stead_test(files)]
 fn a_base_that_fails_ends_the_go_build() {
-    const TEST: &str = "a_base_that_fails_ends_the_go_build";
-    if tools_missing(TEST, &WITH_GO) {
-        return;
-    }
+    require_programs(&WITH_GO);
     let bench = Bench::new();
     // Many functions take the compiler a while; the base fails at once.
     let many: String =
@@ -228,12 +211,9 @@ fn a_base_that_fails_ends_the_go_build() {
     assert!(started && !done, "Go went on to its end");
 }
 
-#[test]
+#[stead_test(files)]
 fn programs_of_a_path_are_checked() {
-    const TEST: &str = "programs_of_a_path_are_checked";
-    if tools_missing(TEST, &SQUASHFS) {
-        return;
-    }
+    require_programs(&SQUASHFS);
     let bench = Bench::new();
     bench.program("bin/script", "#!/bin/sh\n");
     bench.program("bin/python", "#!/usr/bin/python9 -u\n");
@@ -277,12 +257,9 @@ fn programs_of_a_path_are_checked() {
     says("- {path: empty}\n", "has no executable file");
 }
 
-#[test]
+#[stead_test(files)]
 fn an_instance_has_its_programs_in_its_root() {
-    const TEST: &str = "an_instance_has_its_programs_in_its_root";
-    if tools_missing(TEST, &SQUASHFS) {
-        return;
-    }
+    require_programs(&SQUASHFS);
     let bench = Bench::new();
     bench.program("bin/tool", "#!/bin/sh\n");
     bench.program("bin/snake", "#!/usr/bin/python9\n");
@@ -302,9 +279,8 @@ fn an_instance_has_its_programs_in_its_root() {
 }
 
 /// The Go that `stead doctor` asks for builds what is shipped, and what the recipes name is in their go.mod files.
-#[test]
+#[stead_test(files)]
 fn shipped_recipes_agree_with_their_modules() {
-    const TEST: &str = "shipped_recipes_agree_with_their_modules";
     let images = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../images");
     let text = fs::read_to_string(images.join("kubernetes/go.mod")).unwrap();
     let module = stead_image::programs::gomod::parse(&text);
@@ -320,16 +296,14 @@ fn shipped_recipes_agree_with_their_modules() {
     for (part, (by, of)) in &module.replace {
         assert!(part == by && of.as_ref() == Some(&expected), "{part} => {by} {of:?} beside {version}");
     }
-    if tools_missing(TEST, &["go"]) {
-        return;
-    }
+    require_programs(&["go"]);
     let bench = Bench::new();
     let pause = BuildRequest::new(images.join("pause.yaml"), bench.path("stead-node"));
     let container = build(&bench.store("s"), &pause, &mut |_| ()).unwrap().manifest.container.unwrap();
     assert_eq!(container.names, ["localhost/pause:1"]);
     let request = BuildRequest::new(images.join("kubernetes-node.yaml"), bench.path("stead-node"));
     match plan(&bench.store("s"), &request) {
-        Err(ImageError::ToolTooOld { found, .. }) => println!("SKIP {TEST}: Go {found} is too old"),
+        Err(ImageError::ToolTooOld { found, .. }) => skip(Skip::Other(format!("Go {found} is too old"))),
         planned => {
             let steps = planned.unwrap().steps;
             let argv = steps.iter().find(|s| s.name == "programs:kubernetes").unwrap().argv.join(" ");
@@ -339,12 +313,9 @@ fn shipped_recipes_agree_with_their_modules() {
 }
 
 /// A module's own sources and its dependency's come from the proxy; every byte is pinned by one hash.
-#[test]
+#[stead_test(files)]
 fn a_published_module_is_built_as_it_was_pinned() {
-    const TEST: &str = "a_published_module_is_built_as_it_was_pinned";
-    if tools_missing(TEST, &WITH_GO) {
-        return;
-    }
+    require_programs(&WITH_GO);
     const MODULE: &str = "rsc.io/quote";
     let asked = Command::new("go")
         .args(["mod", "download", "-json", "rsc.io/quote@v1.5.2"])
@@ -352,8 +323,7 @@ fn a_published_module_is_built_as_it_was_pinned() {
         .output()
         .unwrap();
     if !asked.status.success() {
-        println!("SKIP {TEST}: the Go module proxy cannot be reached");
-        return;
+        skip(Skip::Unreachable("the Go module proxy".into()));
     }
     let bench = Bench::new();
     // Its one main package is its own test's helper; a module of ours builds in the same dependency.
@@ -395,12 +365,9 @@ fn a_published_module_is_built_as_it_was_pinned() {
     assert!(e.is_bad_input() && e.to_string().contains("has the sum h1:w5fcysjrx7yqtD/"), "{e}");
 }
 
-#[test]
+#[stead_test(files)]
 fn progress_is_reported_while_go_compiles() {
-    const TEST: &str = "progress_is_reported_while_go_compiles";
-    if tools_missing(TEST, &WITH_GO) {
-        return;
-    }
+    require_programs(&WITH_GO);
     let bench = Bench::new();
     bench.recipe("- go: {dir: multi, packages: [.]}\n");
     // A constant of its own, so that no cache has the package.

@@ -11,17 +11,10 @@ use std::{
 use stead_image::{BuildOutcome, BuildRequest, ImageError, Progress, Store, build, digest, overlay, plan};
 use stead_model::{Failure, ImageName, recipe::OverlayOptions};
 use stead_os::chain;
-
-/// Whether a test cannot run here; prints the reason.
-fn tools_missing(test: &str) -> bool {
-    for tool in ["mksquashfs", "unsquashfs"] {
-        if Command::new(tool).arg("-version").output().is_err() {
-            println!("SKIP {test}: {tool} is not installed");
-            return true;
-        }
-    }
-    false
-}
+use stead_testkit::{
+    skip::{Skip, skip},
+    stead_test,
+};
 
 /// A bare 64-bit ELF header, which passes as a statically linked executable.
 pub fn write_stead_node(path: &Path, marker: &str) {
@@ -111,11 +104,8 @@ fn name(s: &str) -> ImageName {
     s.parse().unwrap()
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn two_builds_are_bit_identical_and_the_second_in_a_store_does_nothing() {
-    if tools_missing("two_builds_are_bit_identical") {
-        return;
-    }
     let bench = Bench::new();
     let (one, two) = (bench.store("one"), bench.store("two"));
     let first = bench.build(&one);
@@ -135,11 +125,8 @@ fn two_builds_are_bit_identical_and_the_second_in_a_store_does_nothing() {
     assert_eq!(one.verify(&name("t")).unwrap().bad, Vec::<String>::new());
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn one_changed_overlay_makes_only_its_own_layer() {
-    if tools_missing("one_changed_overlay_makes_only_its_own_layer") {
-        return;
-    }
     let bench = Bench::new();
     let store = bench.store("s");
     let before = bench.build(&store);
@@ -160,11 +147,8 @@ fn one_changed_overlay_makes_only_its_own_layer() {
     assert_eq!(made(&bench.build(&store)), ["stead-node"]);
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn layers_hold_what_the_recipe_says() {
-    if tools_missing("layers_hold_what_the_recipe_says") {
-        return;
-    }
     let bench = Bench::new();
     let store = bench.store("s");
     let manifest = bench.build(&store).manifest;
@@ -184,11 +168,8 @@ fn layers_hold_what_the_recipe_says() {
     );
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn overlay_directories_fit_a_merged_usr_base() {
-    if tools_missing("overlay_directories_fit_a_merged_usr_base") {
-        return;
-    }
     let bench = Bench::new();
     let dir = bench.path("o");
     fs::create_dir_all(dir.join("bin")).unwrap();
@@ -214,11 +195,8 @@ fn overlay_directories_fit_a_merged_usr_base() {
     assert_eq!(layer.name, "overlay:o");
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn scripts_see_what_they_declare_and_are_cached_by_it() {
-    if tools_missing("scripts_see_what_they_declare") {
-        return;
-    }
     let bench = Bench::new();
     let dir = bench.path("ovl/script");
     fs::create_dir_all(dir.join("default/etc")).unwrap();
@@ -256,11 +234,8 @@ fn scripts_see_what_they_declare_and_are_cached_by_it() {
 }
 
 /// An overlay after xcluster's documented conventions, with another one and programs of the host.
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn an_ovl_finds_others_and_what_it_reads_counts() {
-    if tools_missing("an_ovl_finds_others_and_what_it_reads_counts") {
-        return;
-    }
     let bench = Bench::new();
     let ovl = |name: &str, script: &str| {
         let dir = bench.path(&format!("ovl/{name}"));
@@ -319,11 +294,8 @@ fn an_ovl_finds_others_and_what_it_reads_counts() {
     assert_ne!(with(given).unwrap().artifact, layer.artifact, "a program has changed");
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn an_empty_overlay_is_an_empty_layer() {
-    if tools_missing("an_empty_overlay_is_an_empty_layer") {
-        return;
-    }
     let bench = Bench::new();
     fs::create_dir(bench.path("empty")).unwrap();
     let store = bench.store("s");
@@ -332,27 +304,33 @@ fn an_empty_overlay_is_an_empty_layer() {
 }
 
 /// At whatever moment a build is killed, the store is consistent and the next build completes it.
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn a_killed_build_leaves_a_whole_store() {
-    if tools_missing("a_killed_build_leaves_a_whole_store") {
+    // The test runs itself as a child process, which only builds and is killed.
+    if let Some(store) = std::env::var_os("STEAD_TEST_CHILD_STORE").map(PathBuf::from) {
+        let dir = store.parent().unwrap();
+        let request = BuildRequest::new(dir.join("t.yaml"), dir.join("stead-node"));
+        build(&Store::open(&store).unwrap(), &request, &mut |_| ()).unwrap();
         return;
     }
     let bench = Bench::new();
     let expected = bench.build(&bench.store("reference")).digest;
-    for pause_ms in [0, 5, 20, 40, 80, 160] {
-        let name = format!("killed-{pause_ms}");
-        // A child of this very test program runs the build, and is killed.
+    // Without a delay the child runs to its end, which proves that it builds at all.
+    for delay_ms in [Some(0), Some(5), Some(20), Some(40), Some(80), Some(160), None] {
+        let name = format!("child-{}", delay_ms.unwrap_or(u64::MAX));
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "child_build", "--nocapture"])
-            .env("STEAD_TEST_CHILD", bench.dir.path())
-            .env("STEAD_TEST_STORE", &name)
+            .args(["--exact", std::thread::current().name().unwrap(), "--include-ignored"])
+            .env("STEAD_TEST_CHILD_STORE", bench.dir.path().join(&name))
             .stdout(std::process::Stdio::null())
             .spawn()
             .unwrap();
-        std::thread::sleep(std::time::Duration::from_millis(pause_ms));
-        child.kill().unwrap();
+        if let Some(delay_ms) = delay_ms {
+            std::thread::sleep(std::time::Duration::from_millis(delay_ms));
+            child.kill().unwrap();
+        }
         child.wait().unwrap();
         let store = bench.store(&name);
+        assert!(delay_ms.is_some() || store.manifest(&"t".parse().unwrap()).is_ok());
         if let Ok((digest, _)) = store.manifest(&"t".parse().unwrap()) {
             assert_eq!(digest, expected);
         }
@@ -364,24 +342,8 @@ fn a_killed_build_leaves_a_whole_store() {
     }
 }
 
-/// Not a test of its own: [`a_killed_build_leaves_a_whole_store`] runs and kills it. Run alone, it does nothing.
-#[test]
-fn child_build() {
-    let (Some(dir), Some(name)) =
-        (std::env::var_os("STEAD_TEST_CHILD"), std::env::var_os("STEAD_TEST_STORE"))
-    else {
-        return;
-    };
-    let dir = Path::new(&dir);
-    let store = Store::open(&dir.join(name)).unwrap();
-    build(&store, &BuildRequest::new(dir.join("t.yaml"), dir.join("stead-node")), &mut |_| ()).unwrap();
-}
-
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn hostile_overlays_leave_nothing_in_the_store() {
-    if tools_missing("hostile_overlays_leave_nothing") {
-        return;
-    }
     let bench = Bench::new();
     let mut header = tar::Header::new_gnu();
     header.set_size(1);
@@ -412,11 +374,8 @@ fn hostile_overlays_leave_nothing_in_the_store() {
     assert!(e.is_bad_input() && e.to_string().contains("pipes/p"), "{e}");
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn damaged_archives_are_refused_whatever_they_are_compressed_with() {
-    if tools_missing("damaged_archives_are_refused") {
-        return;
-    }
     let bench = Bench::new();
     let text: String = (0..2000u32).map(|n| format!("{}\n", n.wrapping_mul(2_654_435_761))).collect();
     let plain = tar_of(&[("etc/a", &text), ("etc/b", "last\n")]);
@@ -424,8 +383,7 @@ fn damaged_archives_are_refused_whatever_they_are_compressed_with() {
     for (program, suffix) in [("gzip", "gz"), ("xz", "xz"), ("zstd", "zst")] {
         let out = Command::new(program).args(["-c", "-q"]).arg(bench.path("o.tar")).output();
         let Ok(out) = out else {
-            println!("SKIP part of damaged_archives_are_refused: {program} is not installed");
-            continue;
+            skip(Skip::MissingProgram(program.into()));
         };
         assert!(out.status.success());
         let (good, name) = (out.stdout, format!("o.tar.{suffix}"));
@@ -473,11 +431,8 @@ fn damaged_archives_are_refused_whatever_they_are_compressed_with() {
     }
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn sparse_files_of_overlays_keep_their_names_and_sizes() {
-    if tools_missing("sparse_files_of_overlays_keep_their_names_and_sizes") {
-        return;
-    }
     let bench = Bench::new();
     let dir = bench.path("tree");
     fs::create_dir(&dir).unwrap();
@@ -502,11 +457,8 @@ fn sparse_files_of_overlays_keep_their_names_and_sizes() {
     }
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn a_replaced_name_leaves_the_other_names_of_its_file_alone() {
-    if tools_missing("a_replaced_name_leaves_the_other_names_of_its_file_alone") {
-        return;
-    }
     let bench = Bench::new();
     let dir = bench.path("root");
     fs::create_dir_all(dir.join("usr/bin")).unwrap();
@@ -548,11 +500,8 @@ fn a_replaced_name_leaves_the_other_names_of_its_file_alone() {
 }
 
 /// A build warns about every layer, also when everything is cached.
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn private_keys_and_shut_directories_are_warned_of() {
-    if tools_missing("private_keys_and_shut_directories_are_warned_of") {
-        return;
-    }
     let bench = Bench::new();
     let line = "MIIEvQIBADANBgkqhkiG9w0BAQEFAASCBKcwggSjAgEAAoIBAQC7VJTUt9Us8cKj";
     let key = format!("-----BEGIN OPENSSH PRIVATE KEY-----\n{line}\n-----END OPENSSH PRIVATE KEY-----\n");
@@ -619,11 +568,8 @@ fn bad_input_is_distinguished_from_failure() {
     assert_eq!(store.list().unwrap(), []);
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn collection_keeps_what_is_used() {
-    if tools_missing("collection_keeps_what_is_used") {
-        return;
-    }
     let bench = Bench::new();
     let store = bench.store("s");
     let first = bench.build(&store);
@@ -648,11 +594,8 @@ fn collection_keeps_what_is_used() {
     assert_eq!(bench.build(&store).digest, second.digest);
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn damage_is_found() {
-    if tools_missing("damage_is_found") {
-        return;
-    }
     let bench = Bench::new();
     let store = bench.store("s");
     let manifest = bench.build(&store).manifest;
@@ -681,11 +624,8 @@ fn dead_builds_are_swept_and_running_ones_kept() {
     assert!(!dead.exists() && alive.exists());
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn the_same_overlay_made_by_many_at_once_is_made_once() {
-    if tools_missing("the_same_overlay_made_by_many_at_once") {
-        return;
-    }
     let bench = Bench::new();
     let store = bench.store("s");
     let layers: Vec<_> = std::thread::scope(|scope| {
@@ -748,11 +688,8 @@ fn architectures() -> (&'static str, &'static str) {
     if plan::architecture() == "amd64" { ("amd64", "arm64") } else { ("arm64", "amd64") }
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn oci_layouts_are_bases_with_whiteouts_and_checked_digests() {
-    if tools_missing("oci_layouts_are_bases") {
-        return;
-    }
     let bench = Bench::new();
     let layout = OciLayout::new(bench.path("oci"));
     let lower = gzip(&tar_of(&[("etc/a", "1"), ("etc/b", "2"), ("opt/x/y", "3"), ("opt/z", "4")]));
@@ -791,11 +728,8 @@ fn oci_layouts_are_bases_with_whiteouts_and_checked_digests() {
     assert!(e.is_bad_input() && e.to_string().contains("has digest"), "{e}");
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn an_oci_layout_of_several_images_needs_a_reference() {
-    if tools_missing("an_oci_layout_of_several_images_needs_a_reference") {
-        return;
-    }
     let bench = Bench::new();
     let layout = OciLayout::new(bench.path("oci"));
     let image = |text: &str| {
@@ -826,11 +760,8 @@ fn an_oci_layout_of_several_images_needs_a_reference() {
 }
 
 /// kaniko writes absolute names and hard link targets, and real images have links that lead above the root.
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn absolute_names_and_targets_of_oci_layers_mean_the_root() {
-    if tools_missing("absolute_names_and_targets_of_oci_layers") {
-        return;
-    }
     let bench = Bench::new();
     let layout = OciLayout::new(bench.path("oci"));
     let entry = |name: &str, kind: tar::EntryType, link: &str, data: &[u8]| {
@@ -871,11 +802,8 @@ fn absolute_names_and_targets_of_oci_layers_mean_the_root() {
     assert!(e.is_bad_input() && chain(&e).contains("\"/x\" is an absolute path"), "{e}");
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn docker_archives_are_bases() {
-    if tools_missing("docker_archives_are_bases") {
-        return;
-    }
     let bench = Bench::new();
     let dir = bench.path("saved");
     fs::create_dir_all(dir.join("one")).unwrap();
@@ -910,11 +838,8 @@ fn docker_archives_are_bases() {
     assert!(e.is_bad_input() && e.to_string().contains("layer two/layer.tar has digest"), "{e}");
 }
 
-#[test]
+#[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn instances_get_one_root_and_metadata() {
-    if tools_missing("instances_get_one_root_and_metadata") {
-        return;
-    }
     let bench = Bench::new();
     bench.recipe("name: i\nkind: instance\nbase: {tar: base.tar}\noverlays: [ovl/one]\nfiles:\n- {path: /etc/os-release, contents: \"ID=new\\n\"}\n");
     let (one, two) = (bench.store("one"), bench.store("two"));

@@ -2,7 +2,7 @@
 //! takes the same requests, where there is one.
 
 use crate::{
-    Outcome, Test,
+    Test,
     network::Up,
     vm::{BOOT, Image, console, gone, spec},
     world::{alive, eventually, exe, in_netns, ip, traces, unique, within},
@@ -25,13 +25,17 @@ use stead_model::{
     machine::{ConsoleRate, RngWord},
     rates::{Limits, Rate},
 };
+use stead_testkit::{
+    needs::Needs,
+    skip::{Skip, skip},
+};
 
 pub const TESTS: &[Test] = &[
-    ("firecracker::a_node_of_an_image", a_node_of_an_image),
-    ("firecracker::a_suspended_machine_goes_on", a_suspended_machine_goes_on),
-    ("firecracker::a_jail_holds", a_jail_holds),
-    ("firecracker::the_real_one", the_real_one),
-    ("firecracker::the_real_one_takes_everything", the_real_one_takes_everything),
+    ("firecracker::a_node_of_an_image", Needs::vm, a_node_of_an_image),
+    ("firecracker::a_suspended_machine_goes_on", Needs::vm, a_suspended_machine_goes_on),
+    ("firecracker::a_jail_holds", Needs::vm, a_jail_holds),
+    ("firecracker::the_real_one", Needs::vm, the_real_one),
+    ("firecracker::the_real_one_takes_everything", Needs::vm, the_real_one_takes_everything),
 ];
 
 /// Says what it sees, and powers the node off.
@@ -62,11 +66,8 @@ fn machine(up: &Up, image: &Image, program: &Path) -> (MachineSpec, PathBuf) {
     (MachineSpec { backend, accelerator, stop_timeout_s: 60, ..machine }, supervisor)
 }
 
-fn a_node_of_an_image() -> Outcome {
-    let image = match Image::base() {
-        Ok(image) => image,
-        Err(why) => return Outcome::Skipped(why),
-    };
+fn a_node_of_an_image() {
+    let image = Image::base();
     let up = Up::new("tst-f", |_| {});
     let (s, supervisor) = machine(&up, &image, &exe());
     supervise::spawn(&supervisor, &s).expect("spawn");
@@ -90,18 +91,14 @@ fn a_node_of_an_image() -> Outcome {
     assert_eq!(supervise::last_state(&s.dir).expect("a state").phase, MachinePhase::Stopped);
     assert!(console(&s).contains("drives data"), "{}", console(&s));
     up.down();
-    Outcome::Passed
 }
 
 /// A real Firecracker on the search path, up to the start of its guest, which needs KVM.
-fn the_real_one() -> Outcome {
+fn the_real_one() {
     let Some(real) = stead_os::command::find_own("firecracker").filter(|path| *path != exe()) else {
-        return Outcome::Skipped("there is no firecracker on the search path".into());
+        skip(Skip::MissingProgram("firecracker".into()));
     };
-    let image = match Image::base() {
-        Ok(image) => image,
-        Err(why) => return Outcome::Skipped(why),
-    };
+    let image = Image::base();
     let up = Up::new("tst-r", |_| {});
     let (s, supervisor) = machine(&up, &image, &real);
     let outcome = supervise::spawn(&supervisor, &s);
@@ -116,7 +113,6 @@ fn the_real_one() -> Outcome {
     supervise::stop(&s.dir, Duration::from_secs(70)).expect("stop");
     gone(&s);
     up.down();
-    Outcome::Passed
 }
 
 /// A machine without a cluster, with a kernel and a script.
@@ -151,11 +147,8 @@ fn process(dir: &Path) -> Option<i32> {
     supervise::observe(dir).filter(|state| state.phase == MachinePhase::Running)?.machine_pid
 }
 
-fn a_suspended_machine_goes_on() -> Outcome {
-    let image = match Image::base() {
-        Ok(image) => image,
-        Err(why) => return Outcome::Skipped(why),
-    };
+fn a_suspended_machine_goes_on() {
+    let image = Image::base();
     let up = Up::new("tst-z", |_| {});
     let s = alone(&up, &image, "i=0; while :; do i=$((i+1)); echo \"count $i.\"; sleep 1; done");
     let supervisor = supervisor(&up, &[("firecracker", &exe())]);
@@ -174,15 +167,11 @@ fn a_suspended_machine_goes_on() -> Outcome {
     assert!(!backend::is_suspended(&s));
     supervise::kill(&s.vm.dir).expect("kill");
     up.down();
-    Outcome::Passed
 }
 
 /// Locked in by the steps of this crate, and by Firecracker's own program where it is on the search path.
-fn a_jail_holds() -> Outcome {
-    let image = match Image::base() {
-        Ok(image) => image,
-        Err(why) => return Outcome::Skipped(why),
-    };
+fn a_jail_holds() {
+    let image = Image::base();
     let up = Up::new("tst-j", |_| {});
     let jailer = stead_os::command::find_own("jailer");
     let (exe, owner) = (exe(), Owner { uid: 61_234, gid: 61_235 });
@@ -227,18 +216,14 @@ fn a_jail_holds() -> Outcome {
         eventually("its cgroups to be gone", || traces("-alone/alone-").is_empty());
     }
     up.down();
-    Outcome::Passed
 }
 
 /// A real Firecracker takes whatever a machine can have, locked in or not, up to the start of its guest.
-fn the_real_one_takes_everything() -> Outcome {
+fn the_real_one_takes_everything() {
     let Some(real) = stead_os::command::find_own("firecracker").filter(|path| *path != exe()) else {
-        return Outcome::Skipped("there is no firecracker on the search path".into());
+        skip(Skip::MissingProgram("firecracker".into()));
     };
-    let image = match Image::base() {
-        Ok(image) => image,
-        Err(why) => return Outcome::Skipped(why),
-    };
+    let image = Image::base();
     let up = Up::new("tst-q", |_| {});
     let tap = format!("tq{}", std::process::id());
     ip(&["tuntap", "add", &tap, "mode", "tap"]);
@@ -289,5 +274,4 @@ fn the_real_one_takes_everything() -> Outcome {
     }
     ip(&["link", "del", &tap]);
     up.down();
-    Outcome::Passed
 }

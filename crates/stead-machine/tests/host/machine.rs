@@ -1,7 +1,7 @@
 //! Namespace machines with a small shell script as init: their life, their end, and leftovers.
 
 use crate::{
-    Outcome, Test,
+    Test,
     network::Up,
     world::{SOON, alive, answer, assert_no_traces, eventually, exe, sh, traces},
 };
@@ -19,12 +19,13 @@ use stead_machine::{
     supervise,
 };
 use stead_model::{Bytes, cluster::Backend};
+use stead_testkit::{needs::Needs, skip::require_programs};
 
 pub const TESTS: &[Test] = &[
-    ("machine::life_of_a_namespace_machine", life),
-    ("machine::ends", ends),
-    ("machine::killed_supervisor", killed_supervisor),
-    ("machine::errors_are_told", errors_are_told),
+    ("machine::life_of_a_namespace_machine", Needs::host, life),
+    ("machine::ends", Needs::host, ends),
+    ("machine::killed_supervisor", Needs::host, killed_supervisor),
+    ("machine::errors_are_told", Needs::host, errors_are_told),
 ];
 
 /// Prints what it sees, then follows the file `command` beside its boot file.
@@ -135,10 +136,8 @@ fn gone(spec: &MachineSpec) {
     });
 }
 
-fn life() -> Outcome {
-    if Command::new("mksquashfs").arg("-version").output().is_err() {
-        return Outcome::Skipped("mksquashfs is not installed".into());
-    }
+fn life() {
+    require_programs(&["mksquashfs"]);
     let up = Up::new("tst-m", |_| {});
     let (a, b) = (spec(&up, "node1", 1), spec(&up, "node2", 2));
     for s in [&a, &b] {
@@ -200,10 +199,9 @@ fn life() -> Outcome {
     layers::unmount_all(&a.layers_dir).expect("unmount");
     layers::unmount_all(&a.layers_dir).expect("unmount again");
     up.down();
-    Outcome::Passed
 }
 
-fn ends() -> Outcome {
+fn ends() {
     let up = Up::new("tst-e", |_| {});
     let s = spec(&up, "node1", 1);
     supervise::spawn(&exe(), &s).unwrap();
@@ -240,7 +238,6 @@ fn ends() -> Outcome {
     gone(&s);
     layers::unmount_all(&s.layers_dir).expect("unmount");
     up.down();
-    Outcome::Passed
 }
 
 /// The machine's first process. A machine may be up before its supervisor has written that down.
@@ -248,7 +245,7 @@ fn init_of(dir: &Path) -> i32 {
     answer(SOON, "the machine's first process", || supervise::observe(dir)?.machine_pid)
 }
 
-fn killed_supervisor() -> Outcome {
+fn killed_supervisor() {
     let up = Up::new("tst-s", |_| {});
     let s = spec(&up, "node1", 1);
     for n in 1..=3 {
@@ -289,10 +286,9 @@ fn killed_supervisor() -> Outcome {
     let name = s.cluster.to_string();
     up.down();
     assert_no_traces(&name);
-    Outcome::Passed
 }
 
-fn errors_are_told() -> Outcome {
+fn errors_are_told() {
     let up = Up::new("tst-r", |_| {});
     let mut s = spec(&up, "node1", 1);
     s.stead_node = "/nowhere/stead-node".into();
@@ -315,5 +311,4 @@ fn errors_are_told() -> Outcome {
     gone(&s);
     layers::unmount_all(&s.layers_dir).expect("unmount");
     up.down();
-    Outcome::Passed
 }

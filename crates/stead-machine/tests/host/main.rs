@@ -9,18 +9,12 @@ mod network;
 mod vm;
 mod world;
 
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Arguments, Trial};
 use std::process::ExitCode;
+use stead_testkit::needs::Needs;
 
-/// A test's outcome when it does not fail.
-pub enum Outcome {
-    /// It passed.
-    Passed,
-    /// It could not run here, for this reason.
-    Skipped(String),
-}
-
-type Test = (&'static str, fn() -> Outcome);
+/// The name of a test, its declaration and its function.
+type Test = (&'static str, fn() -> Needs, fn());
 
 fn main() -> ExitCode {
     let mut args: Vec<String> = std::env::args().collect();
@@ -39,18 +33,17 @@ fn main() -> ExitCode {
     // One after the other unless asked otherwise, as their needs are the host's.
     arguments.test_threads.get_or_insert(1);
     let tests = network::TESTS.iter().chain(machine::TESTS).chain(vm::TESTS).chain(firecracker::TESTS);
-    let trials = tests.map(|(name, test)| Trial::test(*name, || run(name, *test))).collect();
+    let trials = tests.map(trial).collect();
     libtest_mimic::run(&arguments, trials).exit_code()
 }
 
-/// Runs a test; a panic is its failure.
-fn run(name: &str, test: fn() -> Outcome) -> Result<(), Failed> {
-    if !rustix::process::geteuid().is_root() {
-        println!("SKIP {name}: needs root");
-    } else if let Outcome::Skipped(why) = test() {
-        println!("SKIP {name}: {why}");
-    }
-    Ok(())
+/// Does for this harness what `#[stead_test]` does for libtest.
+fn trial(&(name, needs, test): &Test) -> Trial {
+    let run = move || {
+        stead_testkit::needs::run_named(name, needs(), test);
+        Ok(())
+    };
+    Trial::test(name, run).with_ignored_flag(true)
 }
 
 fn read<T: serde::de::DeserializeOwned>(file: &str) -> T {

@@ -1,14 +1,14 @@
 //! Clusters' networks: side by side, names, leases, published ports, the way out, and what stays behind.
 
 use crate::{
-    Outcome, Test,
+    Test,
     world::{Scratch, assert_no_traces, eventually, exe, in_netns, ip, sh, unique},
 };
 use std::{
     io::{Read, Write},
     net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     path::Path,
-    process::{Command, Stdio},
+    process::Command,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,16 +19,17 @@ use stead_machine::{
     netns,
     network::{self, BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget},
 };
+use stead_testkit::{needs::Needs, skip::require_programs};
 
 pub const TESTS: &[Test] = &[
-    ("network::same_addresses_side_by_side", same_addresses_side_by_side),
-    ("network::names_and_leases", names_and_leases),
-    ("network::names_without_dhcp", names_without_dhcp),
-    ("network::published_ports", published_ports),
-    ("network::killed_and_changed", killed_and_changed),
-    ("network::other_releases", other_releases),
-    ("network::unreadable_spec", unreadable_spec),
-    ("network::way_out", way_out),
+    ("network::same_addresses_side_by_side", Needs::host, same_addresses_side_by_side),
+    ("network::names_and_leases", Needs::host, names_and_leases),
+    ("network::names_without_dhcp", Needs::host, names_without_dhcp),
+    ("network::published_ports", Needs::host, published_ports),
+    ("network::killed_and_changed", Needs::host, killed_and_changed),
+    ("network::other_releases", Needs::host, other_releases),
+    ("network::unreadable_spec", Needs::host, unreadable_spec),
+    ("network::way_out", Needs::host, way_out),
 ];
 
 pub fn spec(cluster: &str, dir: &Path) -> HostNetworkSpec {
@@ -161,7 +162,7 @@ fn resolve(netns: &str, name: &str, v6: bool) -> Vec<std::net::IpAddr> {
     .unwrap()
 }
 
-fn same_addresses_side_by_side() -> Outcome {
+fn same_addresses_side_by_side() {
     let (a, b) = (Up::new("tst-a", |_| {}), Up::new("tst-b", |_| {}));
     for up in [&a, &b] {
         let client = Client::new(up, 1).with_address("10.88.0.2/24").with_address("fd88::2/64");
@@ -178,11 +179,10 @@ fn same_addresses_side_by_side() -> Outcome {
     a.down();
     assert!(network::observe(&b.0).is_some_and(|s| s.ready), "one's down took the other");
     b.down();
-    Outcome::Passed
 }
 
 /// Nodes know each other by name on a network without DHCP too, where nobody gets a lease.
-fn names_without_dhcp() -> Outcome {
+fn names_without_dhcp() {
     let up = Up::new("tst-nd", |spec| spec.bridges[0].dhcp = false);
     assert_eq!(resolve(&up.netns(), "node2", false), ["10.88.0.3".parse::<std::net::IpAddr>().unwrap()]);
     assert_eq!(resolve(&up.netns(), "node2", true), ["fd88::3".parse::<std::net::IpAddr>().unwrap()]);
@@ -191,10 +191,9 @@ fn names_without_dhcp() -> Outcome {
     assert!(!in_netns(&client.0, &lease).status.success(), "a lease without DHCP");
     drop(client);
     up.down();
-    Outcome::Passed
 }
 
-fn names_and_leases() -> Outcome {
+fn names_and_leases() {
     let up = Up::new("tst-n", |_| {});
     let domain = up.0.cluster.to_string();
     for name in ["node2".to_owned(), format!("node2.{domain}")] {
@@ -235,7 +234,6 @@ fn names_and_leases() -> Outcome {
     });
     drop(client);
     up.down();
-    Outcome::Passed
 }
 
 /// A server inside the cluster that answers with what it got once the client is done sending.
@@ -269,7 +267,7 @@ fn round_trip(at: SocketAddr) -> Vec<u8> {
     got
 }
 
-fn published_ports() -> Outcome {
+fn published_ports() {
     let publish = |listen: &str, target: &str| PublishTarget {
         publish: format!("{listen}:node1:80").parse().unwrap(),
         target: target.parse().unwrap(),
@@ -308,7 +306,6 @@ fn published_ports() -> Outcome {
     let mut direct = std::thread::scope(|s| s.spawn(from_inside).join().unwrap()).unwrap();
     direct.write_all(&[0]).unwrap();
     up.down();
-    Outcome::Passed
 }
 
 /// Changes the version that the running supervisor has recorded, as if another release had started it.
@@ -319,7 +316,7 @@ fn record_version(spec: &HostNetworkSpec, version: u32) {
     std::fs::write(path, state.to_string()).unwrap();
 }
 
-fn other_releases() -> Outcome {
+fn other_releases() {
     let up = Up::new("tst-r", |spec| {
         let (publish, target) = ("127.0.0.1:0:node1:80".parse().unwrap(), "10.88.0.2:80".parse().unwrap());
         spec.publish.push(PublishTarget { publish, target, others: vec![], identity: None });
@@ -341,10 +338,9 @@ fn other_releases() -> Outcome {
     assert_eq!((second.listening, links()), (first.listening, bridge));
     assert_eq!(resolve(&up.netns(), "node1", false).len(), 1);
     up.down();
-    Outcome::Passed
 }
 
-fn unreadable_spec() -> Outcome {
+fn unreadable_spec() {
     let up = Up::new("tst-u", |_| {});
     let pid = network::observe(&up.0).unwrap().supervisor_pid;
     std::fs::write(up.0.dir.join("network.json"), "{").unwrap();
@@ -358,10 +354,9 @@ fn unreadable_spec() -> Outcome {
     let repaired = network::up(&exe(), &up.0).unwrap();
     assert_eq!((repaired.supervisor_pid, repaired.reload_error), (pid, None));
     up.down();
-    Outcome::Passed
 }
 
-fn killed_and_changed() -> Outcome {
+fn killed_and_changed() {
     let mut up = Up::new("tst-k", |_| {});
     let name = up.0.cluster.to_string();
     let dnsmasq = || -> Vec<i32> {
@@ -405,7 +400,6 @@ fn killed_and_changed() -> Outcome {
     kill(before);
     eventually("dnsmasq to follow its supervisor", || dnsmasq().is_empty());
     up.down();
-    Outcome::Passed
 }
 
 /// A name server in a namespace that knows one address for every name; until it is dropped.
@@ -444,10 +438,8 @@ impl Drop for NameServer {
 }
 
 /// A private host with a private outside network: this test must not touch the real host's network.
-fn way_out() -> Outcome {
-    if Command::new("nft").arg("--version").stdout(Stdio::null()).status().is_err() {
-        return Outcome::Skipped("nft is not installed".into());
-    }
+fn way_out() {
+    require_programs(&["nft"]);
     let (host, outside) = (unique("tst-host"), unique("tst-outside"));
     struct Gone(Vec<String>);
     impl Drop for Gone {
@@ -546,5 +538,4 @@ fn way_out() -> Outcome {
     drop(gone);
     assert_no_traces(&host);
     assert_no_traces(&outside);
-    Outcome::Passed
 }

@@ -3,7 +3,7 @@
 //! `STEAD_TEST_STORE` names the store; it must hold the image `base`.
 
 use crate::{
-    Outcome, Test,
+    Test,
     network::Up,
     world::{alive, eventually, exe, sh, traces, within},
 };
@@ -13,7 +13,6 @@ use std::{
     io::{Read, Write},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
-    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 use stead_machine::{
@@ -22,8 +21,13 @@ use stead_machine::{
     supervise,
 };
 use stead_model::{Bytes, Digest, Manifest, cluster::Backend};
+use stead_testkit::{
+    needs::Needs,
+    skip::{Skip, require_images, require_programs, skip},
+};
 
-pub const TESTS: &[Test] = &[("vm::life", life), ("vm::a_node_of_an_image", a_node_of_an_image)];
+pub const TESTS: &[Test] =
+    &[("vm::life", Needs::vm, life), ("vm::a_node_of_an_image", Needs::vm, a_node_of_an_image)];
 
 /// Emulated, on a machine that does much else at the same time.
 pub const BOOT: Duration = Duration::from_secs(180);
@@ -40,17 +44,13 @@ pub struct Image {
 }
 
 impl Image {
-    pub fn base() -> Result<Self, String> {
-        let store = std::env::var_os("STEAD_TEST_STORE").ok_or("STEAD_TEST_STORE names no image store")?;
-        let store = PathBuf::from(store);
-        if Command::new("qemu-system-x86_64").arg("-version").stdout(Stdio::null()).status().is_err() {
-            return Err("qemu-system-x86_64 is not installed".into());
-        }
-        let digest = fs::read_to_string(store.join("images/base")).map_err(|e| format!("image base: {e}"))?;
-        let digest: Digest = digest.trim().parse()?;
+    pub fn base() -> Self {
+        require_programs(&["qemu-system-x86_64"]);
+        let store = require_images(&["base"]);
+        let digest: Digest = fs::read_to_string(store.join("images/base")).unwrap().trim().parse().unwrap();
         let blobs = store.join("blobs/sha256");
-        let manifest = fs::read(blobs.join(digest.hex())).map_err(|e| format!("manifest of base: {e}"))?;
-        Ok(Self { manifest: serde_json::from_slice(&manifest).map_err(|e| e.to_string())?, blobs })
+        let manifest = fs::read(blobs.join(digest.hex())).unwrap();
+        Self { manifest: serde_json::from_slice(&manifest).unwrap(), blobs }
     }
     fn blob(&self, digest: &Digest) -> PathBuf {
         self.blobs.join(digest.hex())
@@ -134,11 +134,8 @@ pub fn gone(spec: &MachineSpec) {
     assert_eq!(links, "", "a tap was left behind");
 }
 
-fn life() -> Outcome {
-    let image = match Image::base() {
-        Ok(image) => image,
-        Err(why) => return Outcome::Skipped(why),
-    };
+fn life() {
+    let image = Image::base();
     let up = Up::new("tst-v", |_| {});
     let mut s = spec(&up, &image);
     s.initrd = Some(stead_testkit::initrd::of_script(&up.0.dir, INIT));
@@ -181,14 +178,10 @@ fn life() -> Outcome {
     supervise::cleanup(&s).expect("cleanup");
     gone(&s);
     up.down();
-    Outcome::Passed
 }
 
-fn a_node_of_an_image() -> Outcome {
-    let image = match Image::base() {
-        Ok(image) => image,
-        Err(why) => return Outcome::Skipped(why),
-    };
+fn a_node_of_an_image() {
+    let image = Image::base();
     let up = Up::new("tst-w", |_| {});
     let mut s = spec(&up, &image);
     s.stop_timeout_s = 20;
@@ -202,12 +195,9 @@ fn a_node_of_an_image() -> Outcome {
     gone(&s);
     let initrd = fs::read(s.initrd.as_ref().unwrap()).unwrap();
     if !initrd.windows(8).any(|w| w == b"evdev.ko") {
-        return Outcome::Skipped(
-            "it answers; but its initrd has no evdev module to hear the power button".into(),
-        );
+        skip(Skip::Other("it answers; but its initrd has no evdev module to hear the power button".into()));
     }
     let said = console(&s);
     assert!(said.contains("power button") && said.contains("services stopped"), "{said}");
     up.down();
-    Outcome::Passed
 }

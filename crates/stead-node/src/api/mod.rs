@@ -26,7 +26,8 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use stead_agent::{Identity, lobby::Lobby, tls};
+use stead_agent::{Identity, tls};
+use stead_http::limiter::HandshakeLimiter;
 use stead_model::node::AgentSpec;
 use tokio::{
     io::AsyncWriteExt,
@@ -105,7 +106,7 @@ pub async fn serve_on(
     let config = tls::server_config(&Identity::from(spec)).map_err(io::Error::other)?;
     let acceptor = TlsAcceptor::from(config);
     let api = Arc::new(handlers::Api::new(handle.clone(), engine));
-    let mut lobby = Lobby::new(MAX_HANDSHAKES);
+    let mut lobby = HandshakeLimiter::new(MAX_HANDSHAKES);
     let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let (stream, from) = match listener.accept().await {
@@ -116,7 +117,7 @@ pub async fn serve_on(
                 continue;
             }
         };
-        let seat = lobby.enter(from.ip());
+        let seat = lobby.admit(from.ip());
         clock::check(&handle);
         let (acceptor, connections, api) = (acceptor.clone(), Arc::clone(&connections), Arc::clone(&api));
         tokio::spawn(async move {
@@ -130,7 +131,7 @@ pub async fn serve_on(
                     }
                 }
             };
-            let Some(mut stream) = seat.during(handshake).await.flatten() else { return };
+            let Some(mut stream) = seat.run(handshake).await.flatten() else { return };
             stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER));
             let Ok(_connected) = connections.try_acquire_owned() else { return };
             let service = service_fn(move |request| {

@@ -127,8 +127,12 @@ fn program(mount: &Mount, disk: &Path) -> Option<Program> {
 mod tests {
     use super::*;
     use std::process::Command;
+    use stead_testkit::{
+        skip::{Skip, skip},
+        stead_test,
+    };
 
-    #[test]
+    #[stead_test(files)]
     fn superblocks_tell_how_much_is_filled() {
         let dir = tempfile::tempdir().unwrap();
         let size = 400 << 20;
@@ -140,8 +144,7 @@ mod tests {
             let path = dir.path().join(filesystem);
             File::create(&path).unwrap().set_len(size).unwrap();
             let Ok(made) = Command::new(program).args(args).arg(&path).status() else {
-                println!("SKIP superblocks_tell_how_much_is_filled: {program} is not installed");
-                continue;
+                skip(Skip::MissingProgram(program.into()));
             };
             assert!(made.success());
             let filled = filled(&File::open(&path).unwrap(), filesystem).unwrap().unwrap();

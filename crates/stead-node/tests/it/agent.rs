@@ -1,17 +1,15 @@
 //! Status of a real node in namespaces, from its agent.
 
-use crate::common::{Layers, Node, PATIENCE, agent::Trust, skip};
+use crate::common::{Layers, Node, PATIENCE, agent::Trust};
 use std::time::{Duration, Instant};
 use stead_model::agent::{EventKind, NodePhase, NodeStatus, ServiceState};
+use stead_testkit::stead_test;
 
 /// How long a service without a readiness check must have run to count as up.
 const SETTLED_MS: u64 = 250;
 
-#[tokio::test]
+#[stead_test(host, programs("unshare", "busybox"))]
 async fn a_service_that_dies_every_200_ms_does_not_count_as_settled() {
-    if skip("a_service_that_dies_every_200_ms_does_not_count_as_settled", &[]) {
-        return;
-    }
     let layers = Layers::new();
     let trust = Trust::new();
     let spec = format!(

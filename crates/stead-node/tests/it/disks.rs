@@ -1,6 +1,6 @@
 //! Disks of a node: formatted only when blank, kept over reboots, left unchanged when they have other content.
 
-use crate::common::{Disk, Layers, Node, agent::Trust, command, run, skip};
+use crate::common::{Disk, Layers, Node, agent::Trust, command, run};
 use rustix::process::Signal;
 use std::{
     fs,
@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 use stead_model::agent::{DiskOutcome, NodePhase};
-use stead_testkit::host::LoopDisk;
+use stead_testkit::{host::LoopDisk, stead_test};
 
 const MKFS: &str = "mkfs.ext4";
 /// Number of mount(2), as in /proc/PID/syscall.
@@ -35,11 +35,8 @@ fn digest(file: &Path) -> String {
     run("sha256sum", &[file.to_str().unwrap()]).split(' ').next().unwrap().to_owned()
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox", "mkfs.ext4", "losetup"))]
 fn a_blank_disk_is_formatted_once_and_keeps_what_is_written() {
-    if skip("a_blank_disk_is_formatted_once_and_keeps_what_is_written", &[MKFS, "losetup"]) {
-        return;
-    }
     let layers = Layers::new().with_program(MKFS);
     let disk = Disk::blank(64);
     let script = r#"["/bin/sh","-c","echo boot >> /srv/data/boots; cat /var/lib/data/sub/boots"]"#;
@@ -58,11 +55,8 @@ fn a_blank_disk_is_formatted_once_and_keeps_what_is_written() {
     assert!(command("e2fsck", &["-fn", disk.device.to_str().unwrap()]).status().unwrap().success());
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox", "mkfs.ext4", "losetup"))]
 fn other_content_of_a_disk_is_left_unchanged() {
-    if skip("other_content_of_a_disk_is_left_unchanged", &[MKFS, "losetup"]) {
-        return;
-    }
     let layers = Layers::new().with_program(MKFS);
     let ext4 = |label: &'static str| {
         move |file: &Path| {
@@ -116,11 +110,8 @@ fn other_content_of_a_disk_is_left_unchanged() {
     }
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox", "mkfs.ext4", "losetup"))]
 fn an_interrupted_format_is_repeated() {
-    if skip("an_interrupted_format_is_repeated", &[MKFS, "losetup"]) {
-        return;
-    }
     let layers = Layers::new().with_program(MKFS);
     // As a power failure leaves it: the mark, and a filesystem without its beginning or its end.
     let disk = Disk::prepared(16, |f| {
@@ -138,11 +129,8 @@ fn an_interrupted_format_is_repeated() {
     assert!(command("e2fsck", &["-fn", disk.device.to_str().unwrap()]).status().unwrap().success());
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox", "mkfs.ext4", "losetup"))]
 fn the_first_blank_disk_is_taken_unless_one_has_the_label() {
-    if skip("the_first_blank_disk_is_taken_unless_one_has_the_label", &[MKFS, "losetup"]) {
-        return;
-    }
     let layers = Layers::new().with_program(MKFS);
     let (foreign, blank, spare) =
         (Disk::prepared(16, |f| write_at(f, 0, b"x")), Disk::blank(16), Disk::blank(16));
@@ -162,11 +150,8 @@ fn the_first_blank_disk_is_taken_unless_one_has_the_label() {
     assert!(!command("blkid", &["-p", spare.device.to_str().unwrap()]).status().unwrap().success());
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox", "mkfs.ext4", "losetup"))]
 fn a_root_on_the_data_disk_is_kept() {
-    if skip("a_root_on_the_data_disk_is_kept", &[MKFS, "losetup"]) {
-        return;
-    }
     let layers = Layers::new().with_program(MKFS);
     let disk = Disk::blank(64);
     let spec = r#""root":{"disk":"data"},"engine":{"kind":"incus","role":"init","address":"127.0.0.1:8443","bridge":"br0"},
@@ -187,11 +172,8 @@ fn a_root_on_the_data_disk_is_kept() {
     assert!(command("e2fsck", &["-fn", disk.device.to_str().unwrap()]).status().unwrap().success());
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox", "mkfs.ext4", "losetup"))]
 fn a_root_whose_disk_is_foreign_ends_in_rescue() {
-    if skip("a_root_whose_disk_is_foreign_ends_in_rescue", &[MKFS, "losetup"]) {
-        return;
-    }
     let layers = Layers::new().with_program(MKFS);
     let disk = Disk::prepared(16, |f| write_at(f, 4086, b"SWAPSPACE2"));
     let before = digest(&disk.file);
@@ -265,11 +247,8 @@ impl Drop for Host {
     }
 }
 
-#[tokio::test]
+#[stead_test(host, programs("unshare", "busybox", "mkfs.ext4", "losetup", "fsfreeze"))]
 async fn the_agent_answers_while_a_mount_replays_a_journal() {
-    if skip("the_agent_answers_while_a_mount_replays_a_journal", &[MKFS, "losetup", "fsfreeze"]) {
-        return;
-    }
     let layers = Layers::new();
     let mut host = Host::new();
     host.attach_disk_of_a_killed_node("mine");

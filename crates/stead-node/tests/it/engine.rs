@@ -6,20 +6,19 @@ use std::time::{Duration, Instant};
 use stead_agent::pki::{ClusterCa, OffsetDateTime};
 use stead_model::agent::Access;
 use stead_testkit::{
-    host::{has_time, skipped},
-    wait,
+    needs::repetitions,
+    skip::{Skip, skip},
+    stead_test, wait,
 };
 
 /// Longer than an interrupted engine is given to make progress (45 s).
 const PATIENCE: Duration = Duration::from_secs(120);
 
-macro_rules! need {
-    ($test:literal, $kind:expr) => {
-        if let Err(why) = tree($kind) {
-            skipped($test, &why);
-            return;
-        }
-    };
+/// Skips the test unless the root file system with this engine can be built.
+fn require_engine(kind: Kind) {
+    if let Err(reason) = tree(kind) {
+        skip(Skip::Other(reason));
+    }
 }
 
 fn token(answer: Result<Value, String>) -> String {
@@ -54,9 +53,9 @@ fn trusts_a_client(node: &mut crate::support::Node, variable: &str) {
     assert_eq!(trusted.matches(r#""me""#).count(), 1, "{trusted}");
 }
 
-#[test]
+#[stead_test(engine)]
 fn three_incus_nodes_form_a_cluster() {
-    need!("three_incus_nodes_form_a_cluster", Kind::Incus);
+    require_engine(Kind::Incus);
     let lan = Lan::new();
     let began = Instant::now();
     let user = json!({ "preseed": { "config": { "images.auto_update_interval": 0 } } });
@@ -100,9 +99,9 @@ fn three_incus_nodes_form_a_cluster() {
     nodes[0].await_state("offline", PATIENCE);
 }
 
-#[test]
+#[stead_test(engine)]
 fn two_lxd_nodes_form_a_cluster() {
-    need!("two_lxd_nodes_form_a_cluster", Kind::Lxd);
+    require_engine(Kind::Lxd);
     let lan = Lan::new();
     let began = Instant::now();
     let mut nodes: Vec<_> = (1..=2).map(|n| lan.node(Kind::Lxd, n, json!({}))).collect();
@@ -120,9 +119,9 @@ fn two_lxd_nodes_form_a_cluster() {
 }
 
 /// The pool is btrfs on the disk, comes back after a reboot, and a disk with other data is left unchanged.
-#[test]
+#[stead_test(engine)]
 fn the_storage_disk_becomes_the_pool() {
-    need!("the_storage_disk_becomes_the_pool", Kind::Incus);
+    require_engine(Kind::Incus);
     let lan = Lan::new();
     let (disk1, disk2) = (lan.disk(1), lan.disk(2));
     let mut first = lan.node_with_disk(Kind::Incus, 1, &disk1);
@@ -146,9 +145,9 @@ fn the_storage_disk_becomes_the_pool() {
     assert!(second.exec(&["cat", "/proc/mounts"]).unwrap().contains("storage-pools/default btrfs"));
 }
 
-#[test]
+#[stead_test(engine)]
 fn a_disk_with_data_is_left_unchanged() {
-    need!("a_disk_with_data_is_left_unchanged", Kind::Incus);
+    require_engine(Kind::Incus);
     let lan = Lan::new();
     let disk = lan.disk(1);
     let made = std::process::Command::new("mkfs.ext4").arg("-q").arg(disk.device()).status().unwrap();
@@ -165,12 +164,12 @@ fn a_disk_with_data_is_left_unchanged() {
 
 /// Power fails at moments spread over the whole initialisation; afterwards the node always becomes the only member,
 /// online, with its pool on the storage disk.
-#[test]
+#[stead_test(engine, extended)]
 fn power_cuts_while_initialising() {
-    need!("power_cuts_while_initialising", Kind::Incus);
+    require_engine(Kind::Incus);
     let lan = Lan::new();
     let disk = lan.disk(1);
-    let cuts = often(8, 40);
+    let cuts = repetitions(8, 40);
     for cut in 0..cuts {
         let mut node = lan.node_with_disk(Kind::Incus, 1, &disk);
         // It is all over 0.4 s to 0.9 s after the node is up.
@@ -192,22 +191,17 @@ fn power_cuts_while_initialising() {
     }
 }
 
-/// Number of repetitions: `few` in CI, `many` on request (`make faults`).
-fn often(few: u64, many: u64) -> u64 {
-    if has_time() { many } else { few }
-}
-
 /// The joining node loses power, or its daemon is killed, at moments spread over the whole join; it ends online, at
 /// once or by a new token, and nothing of the failed attempt stays in the cluster.
-#[test]
+#[stead_test(engine, extended)]
 fn a_joiner_dies_at_any_moment() {
-    need!("a_joiner_dies_at_any_moment", Kind::Incus);
+    require_engine(Kind::Incus);
     let lan = Lan::new();
     let (disk1, disk) = (lan.disk(1), lan.disk(2));
     let mut first = lan.node_with_disk(Kind::Incus, 1, &disk1);
     first.await_state("online", PATIENCE);
     let mut retried = 0;
-    let cuts = often(8, 32);
+    let cuts = repetitions(8, 32);
     for cut in 0..cuts {
         let whole_node = cut % 2 == 0;
         let mut joiner = lan.node_with_disk(Kind::Incus, 2, &disk);

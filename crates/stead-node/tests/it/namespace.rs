@@ -1,6 +1,6 @@
 //! A node in namespaces: root, services, their end, and rescue.
 
-use crate::common::{Layers, Node, skip};
+use crate::common::{Layers, Node};
 use rustix::process::Signal;
 use std::{
     fs,
@@ -8,6 +8,7 @@ use std::{
     path::PathBuf,
     time::{Duration, Instant},
 };
+use stead_testkit::stead_test;
 
 fn sh(name: &str, script: &str, more: &str) -> String {
     let command = serde_json::json!(["/bin/sh", "-c", script]);
@@ -22,11 +23,8 @@ fn position(console: &str, text: &str) -> usize {
     console.find(text).unwrap_or_else(|| panic!("no {text:?} in\n{console}"))
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox"))]
 fn services_start_in_order_of_readiness_and_stop_in_reverse() {
-    if skip("services_start_in_order_of_readiness_and_stop_in_reverse", &[]) {
-        return;
-    }
     let layers = Layers::new();
     let spec = services(&[
         sh(
@@ -67,11 +65,8 @@ fn services_start_in_order_of_readiness_and_stop_in_reverse() {
     assert!(!console.contains("killed"), "{console}");
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox"))]
 fn a_failing_service_is_restarted_and_the_node_lives() {
-    if skip("a_failing_service_is_restarted_and_the_node_lives", &[]) {
-        return;
-    }
     let layers = Layers::new();
     let spec = services(&[
         sh("bad", "echo trying; exit 3", ""),
@@ -95,11 +90,8 @@ fn a_failing_service_is_restarted_and_the_node_lives() {
     node.shut_down();
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox"))]
 fn a_service_that_does_not_stop_is_killed_with_its_children() {
-    if skip("a_service_that_does_not_stop_is_killed_with_its_children", &[]) {
-        return;
-    }
     let layers = Layers::new();
     let stubborn =
         "trap '' TERM; (trap '' TERM; while :; do sleep 1; done) & echo $! ; while :; do sleep 1; done";
@@ -114,11 +106,8 @@ fn a_service_that_does_not_stop_is_killed_with_its_children() {
     assert!(console.contains("service stubborn stopped"), "{console}");
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox"))]
 fn leftover_processes_of_a_service_end_before_its_next_start() {
-    if skip("leftover_processes_of_a_service_end_before_its_next_start", &[]) {
-        return;
-    }
     let layers = Layers::new();
     // The child would live on and hold e.g. a port.
     let spec = services(&[sh(
@@ -132,11 +121,8 @@ fn leftover_processes_of_a_service_end_before_its_next_start() {
     node.shut_down();
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox"))]
 fn ctrl_alt_del_boots_again() {
-    if skip("ctrl_alt_del_boots_again", &[]) {
-        return;
-    }
     let layers = Layers::new();
     let mut node = Node::boot(&layers, "", &[]);
     node.wait_for("] running");
@@ -146,11 +132,8 @@ fn ctrl_alt_del_boots_again() {
     assert!(console.contains("rebooting"));
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox"))]
 fn a_stop_does_not_wait_for_the_boot() {
-    if skip("a_stop_does_not_wait_for_the_boot", &[]) {
-        return;
-    }
     let layers = Layers::new();
     let spec = r#""system":{"onboot":[{"name":"long","command":["/bin/sleep","3600"],"timeout_s":3600}]}"#;
     let mut node = Node::boot(&layers, spec, &[]);
@@ -160,11 +143,8 @@ fn a_stop_does_not_wait_for_the_boot() {
     assert!(console.contains("shutting down") && !console.contains("] running"), "{console}");
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox"))]
 fn the_root_is_the_layers_and_nothing_of_the_host() {
-    if skip("the_root_is_the_layers_and_nothing_of_the_host", &[]) {
-        return;
-    }
     let layers = Layers::new();
     let spec = r#""system":{"hostname":"other","onboot":[
         {"name":"look","command":["/bin/sh","-c","hostname; cat /proc/self/mountinfo; ls -l /dev /dev/net; cat /proc/sys/net/ipv4/ip_forward; ls /sys/class/net"]},
@@ -214,11 +194,8 @@ fn the_root_is_the_layers_and_nothing_of_the_host() {
 
 /// Whether or not a write is refused, the host's parameters and knobs stay as they are; what belongs to the node's
 /// namespaces can be set.
-#[test]
+#[stead_test(host, programs("unshare", "busybox"))]
 fn what_a_node_writes_to_the_kernel_stays_its_own() {
-    if skip("what_a_node_writes_to_the_kernel_stays_its_own", &[]) {
-        return;
-    }
     /// Files of the host, and whether a node's write appears to succeed.
     const HOSTS: [(&str, &str, bool); 10] = [
         ("/proc/sys/kernel/panic", "17", true),
@@ -284,11 +261,8 @@ fn what_a_node_writes_to_the_kernel_stays_its_own() {
     node.shut_down();
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox"))]
 fn an_impossible_boot_ends_in_rescue() {
-    if skip("an_impossible_boot_ends_in_rescue", &[]) {
-        return;
-    }
     let layers = tempfile::tempdir().unwrap();
     let cases = [
         (layers.path().join("gone"), r#"{"schema":1,"cluster":"c","name":"n1"}"#, "is not a directory"),
@@ -317,11 +291,8 @@ fn an_impossible_boot_ends_in_rescue() {
     }
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox"))]
 fn a_broken_system_spec_of_the_image_ends_in_rescue() {
-    if skip("a_broken_system_spec_of_the_image_ends_in_rescue", &[]) {
-        return;
-    }
     let layers = Layers::new();
     let over = tempfile::tempdir().unwrap();
     fs::create_dir_all(over.path().join("usr/lib/stead")).unwrap();

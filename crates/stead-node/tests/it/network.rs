@@ -1,11 +1,12 @@
 //! A node's network in a namespace with real links: names, bridge, addresses, routes, and a lease from dnsmasq.
 
-use crate::common::{Layers, Node, command, run, skip};
+use crate::common::{Layers, Node, command, run};
 use std::{
     fs,
     process::Child,
     time::{Duration, Instant},
 };
+use stead_testkit::stead_test;
 
 /// Two network namespaces with a cable between them; gone at the end.
 struct Cable {
@@ -64,11 +65,8 @@ impl Drop for Server {
     }
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox", "ip"))]
 fn a_bridge_with_addresses_and_routes() {
-    if skip("a_bridge_with_addresses_and_routes", &["ip"]) {
-        return;
-    }
     let cable = Cable::new("br", "02:00:00:00:99:02");
     let layers = Layers::new();
     let spec = r#""network":{"interfaces":[
@@ -101,11 +99,8 @@ fn a_bridge_with_addresses_and_routes() {
     node.shut_down();
 }
 
-#[test]
+#[stead_test(host, programs("unshare", "busybox", "ip", "dnsmasq"))]
 fn a_lease_is_obtained_kept_and_used() {
-    if skip("a_lease_is_obtained_kept_and_used", &["ip", "dnsmasq"]) {
-        return;
-    }
     let cable = Cable::new("dh", "02:00:00:00:99:04");
     let dir = tempfile::tempdir().unwrap();
     let leases = dir.path().join("leases");

@@ -4,14 +4,17 @@
 //! in `STEAD_TEST_IMAGE` (`incus-node` when absent). The store's kernel, initrd and layers are used, with the
 //! `stead-node` under test as `/init`.
 
-use crate::common::{command, find};
+use crate::common::command;
 use std::{
     env, fs,
     path::{Path, PathBuf},
     process::{Child, Stdio},
 };
 use stead_model::{Manifest, node::VmBoot};
-use stead_testkit::{host::skipped, wait};
+use stead_testkit::{
+    skip::{require_images, require_programs},
+    stead_test, wait,
+};
 use tempfile::TempDir;
 
 struct Image {
@@ -20,25 +23,15 @@ struct Image {
 }
 
 impl Image {
-    fn find(test: &str) -> Option<Self> {
-        let skip = |why: &str| {
-            skipped(test, why);
-            None
-        };
-        if find("qemu-system-x86_64").is_none() {
-            return skip("needs qemu-system-x86_64");
-        }
-        let Some(store) = env::var_os("STEAD_TEST_STORE").map(PathBuf::from) else {
-            return skip("STEAD_TEST_STORE names no image store");
-        };
+    fn find() -> Self {
+        require_programs(&["qemu-system-x86_64"]);
         let name = env::var("STEAD_TEST_IMAGE").unwrap_or_else(|_| "incus-node".into());
-        let Ok(digest) = fs::read_to_string(store.join("images").join(&name)) else {
-            return skip(&format!("the store has no image {name}"));
-        };
+        let store = require_images(&[&name]);
+        let digest = fs::read_to_string(store.join("images").join(&name)).unwrap();
         let blobs = store.join("blobs/sha256");
         let digest = digest.trim().trim_start_matches("sha256:");
         let manifest: Manifest = serde_json::from_slice(&fs::read(blobs.join(digest)).unwrap()).unwrap();
-        Some(Self { blobs, manifest })
+        Self { blobs, manifest }
     }
     fn blob(&self, digest: &stead_model::Digest) -> PathBuf {
         self.blobs.join(digest.hex())
@@ -142,9 +135,9 @@ impl Drop for Vm {
     }
 }
 
-#[test]
+#[stead_test(vm)]
 fn a_vm_boots_from_drives_and_keeps_its_data_disk() {
-    let Some(image) = Image::find("a_vm_boots_from_drives_and_keeps_its_data_disk") else { return };
+    let image = Image::find();
     let dir = tempfile::tempdir().unwrap();
     let disk = dir.path().join("data");
     fs::File::create(&disk).unwrap().set_len(64 << 20).unwrap();
@@ -164,9 +157,9 @@ fn a_vm_boots_from_drives_and_keeps_its_data_disk() {
     }
 }
 
-#[test]
+#[stead_test(vm)]
 fn a_vm_without_its_layers_reports_it() {
-    let Some(image) = Image::find("a_vm_without_its_layers_reports_it") else { return };
+    let image = Image::find();
     let dir = tempfile::tempdir().unwrap();
     let layers = image.manifest.layers.len() as u32 + 1;
     let vm = Vm::boot(&image, &dir, r#"{"schema":1,"cluster":"c","name":"vm1"}"#, layers, &[]);

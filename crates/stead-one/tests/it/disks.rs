@@ -12,7 +12,9 @@ use stead_one::{
     document::{self, Vm},
 };
 use stead_testkit::{
-    host::{LoopDisk, Scratch, assert_no_traces, command, lacks_root_or_programs, run, skipped},
+    host::{LoopDisk, Scratch, assert_no_traces, command, run},
+    skip::{Skip, require_device, require_programs, skip},
+    stead_test,
     wait::eventually,
 };
 
@@ -27,20 +29,15 @@ struct Datastores {
 }
 
 impl Datastores {
-    fn new(test: &str, programs: &[&str]) -> Option<Self> {
-        if lacks_root_or_programs(test, programs) {
-            return None;
-        }
-        if !Path::new("/dev/loop-control").exists() {
-            skipped(test, "no loop devices here");
-            return None;
-        }
+    fn new(programs: &[&str]) -> Self {
+        require_programs(programs);
+        require_device("/dev/loop-control");
         // On a real filesystem: FUSE and loop devices want one.
         let dir = Scratch::new("stead-one");
         fs::create_dir_all(dir.join("ds/0/7")).unwrap();
         fs::create_dir_all(dir.join("ds/1")).unwrap();
         let place = Place { run: dir.join("run"), datastores: dir.join("ds") };
-        Some(Self { dir, place })
+        Self { dir, place }
     }
     fn disk(&self, id: u32) -> PathBuf {
         self.dir.join(format!("ds/0/7/disk.{id}"))
@@ -97,11 +94,11 @@ fn uuid(path: &Path) -> String {
     run("blkid", &["-p", "-o", "value", "-s", "UUID", path.to_str().unwrap()])
 }
 
-#[test]
+#[stead_test(host)]
 fn whole_filesystems_get_their_own_identity_and_grow() {
-    for filesystem in ["ext4", "xfs", "btrfs"] {
-        let test = format!("whole_filesystems_get_their_own_identity_and_grow/{filesystem}");
-        let Some(w) = Datastores::new(&test, &[&format!("mkfs.{filesystem}"), "partx"]) else { return };
+    // ext4 is last, because the host may not allow it to grow while it is mounted.
+    for filesystem in ["xfs", "btrfs", "ext4"] {
+        let w = Datastores::new(&[&format!("mkfs.{filesystem}"), "partx"]);
         // XFS is not made smaller than 300 MiB.
         let (small, large) = (320, 400);
         image(&w, &w.disk(0), filesystem, small);
@@ -123,12 +120,9 @@ fn whole_filesystems_get_their_own_identity_and_grow() {
         if filesystem == "ext4" && !may_exceed_limits() {
             let error = wait(mapper.grow(&vm.disks[0], &w.at(0), 480)).unwrap_err().to_string();
             assert!(error.contains("CAP_SYS_RESOURCE"), "{error}");
-            println!(
-                "SKIP {test}, grown in use: the kernel wants CAP_SYS_RESOURCE for it, which is not given here"
-            );
             mapper.unmap_all().unwrap();
             w.clean();
-            continue;
+            skip(Skip::NoCapSysResource);
         }
         // Once more in use, for which the transfer driver leaves the file as it is.
         wait(mapper.grow(&vm.disks[0], &w.at(0), 480)).unwrap();
@@ -142,10 +136,9 @@ fn whole_filesystems_get_their_own_identity_and_grow() {
 }
 
 /// Two filesystems on one file would destroy each other, and a detached one goes on writing.
-#[test]
+#[stead_test(host)]
 fn a_disk_that_is_in_use_is_neither_given_up_nor_mounted_twice() {
-    let test = "a_disk_that_is_in_use_is_neither_given_up_nor_mounted_twice";
-    let Some(w) = Datastores::new(test, &["mkfs.ext4", "unshare"]) else { return };
+    let w = Datastores::new(&["mkfs.ext4", "unshare"]);
     image(&w, &w.disk(0), "ext4", 32);
     let vm = vm("<DISK><DISK_ID>0</DISK_ID><SIZE>32</SIZE><DRIVER>raw</DRIVER></DISK>");
     // As an instance's rootfs, which stays: the kernel unmounts a directory that is removed in all mount namespaces.
@@ -175,14 +168,10 @@ fn a_disk_that_is_in_use_is_neither_given_up_nor_mounted_twice() {
     w.clean();
 }
 
-#[test]
+#[stead_test(host)]
 fn two_clones_are_mounted_side_by_side() {
     for filesystem in ["ext4", "xfs", "btrfs"] {
-        let Some(w) =
-            Datastores::new("two_clones_are_mounted_side_by_side", &[&format!("mkfs.{filesystem}")])
-        else {
-            return;
-        };
+        let w = Datastores::new(&[&format!("mkfs.{filesystem}")]);
         image(&w, &w.disk(0), filesystem, 320);
         fs::copy(w.disk(0), w.disk(1)).unwrap();
         let vm = vm("<DISK><DISK_ID>0</DISK_ID></DISK><DISK><DISK_ID>1</DISK_ID></DISK>");
@@ -197,11 +186,9 @@ fn two_clones_are_mounted_side_by_side() {
     }
 }
 
-#[test]
+#[stead_test(host)]
 fn volatile_disks_are_formatted_once() {
-    let Some(w) = Datastores::new("volatile_disks_are_formatted_once", &["mkfs.ext4", "mkfs.xfs"]) else {
-        return;
-    };
+    let w = Datastores::new(&["mkfs.ext4", "mkfs.xfs"]);
     for id in [1, 2] {
         fs::File::create(w.disk(id)).unwrap().set_len(320 << 20).unwrap();
     }
@@ -222,9 +209,9 @@ fn volatile_disks_are_formatted_once() {
     }
 }
 
-#[test]
+#[stead_test(host)]
 fn what_is_not_blank_is_never_formatted() {
-    let Some(w) = Datastores::new("what_is_not_blank_is_never_formatted", &["blkid"]) else { return };
+    let w = Datastores::new(&["blkid"]);
     let mut bytes = vec![0; 32 << 20];
     bytes[5000] = 1;
     fs::write(w.disk(1), &bytes).unwrap();
@@ -238,9 +225,9 @@ fn what_is_not_blank_is_never_formatted() {
     w.clean();
 }
 
-#[test]
+#[stead_test(host)]
 fn read_only_disks_are_not_written() {
-    let Some(w) = Datastores::new("read_only_disks_are_not_written", &["mkfs.ext4"]) else { return };
+    let w = Datastores::new(&["mkfs.ext4"]);
     image(&w, &w.dir.join("ds/1/image"), "ext4", 32);
     symlink(w.dir.join("ds/1/image"), w.disk(0)).unwrap();
     let before = fs::read(w.disk(0)).unwrap();
@@ -311,13 +298,10 @@ fn partitioned(w: &Datastores, path: &Path, table: &str) {
     }
 }
 
-#[test]
+#[stead_test(host)]
 fn partitions_are_mounted_as_their_fstab_says() {
     for table in ["dos", "gpt"] {
-        let Some(w) = Datastores::new("partitions_are_mounted_as_their_fstab_says", &["sfdisk", "mkfs.ext4"])
-        else {
-            return;
-        };
+        let w = Datastores::new(&["sfdisk", "mkfs.ext4"]);
         partitioned(&w, &w.disk(0), table);
         let vm = vm("<DISK><DISK_ID>0</DISK_ID></DISK>");
         let mut mapper = w.mapper(&vm);
@@ -336,17 +320,10 @@ fn partitions_are_mounted_as_their_fstab_says() {
     }
 }
 
-#[test]
+#[stead_test(host)]
 fn qcow2_images_with_backing_files() {
-    let Some(w) =
-        Datastores::new("qcow2_images_with_backing_files", &["qemu-img", "qemu-storage-daemon", "mkfs.xfs"])
-    else {
-        return;
-    };
-    if !Path::new("/dev/fuse").exists() {
-        skipped("qcow2_images_with_backing_files", "no FUSE here");
-        return;
-    }
+    let w = Datastores::new(&["qemu-img", "qemu-storage-daemon", "mkfs.xfs"]);
+    require_device("/dev/fuse");
     let base = w.dir.join("ds/1/base");
     image(&w, &base, "xfs", 320);
     let backing = fs::read(&base).unwrap();
@@ -412,11 +389,9 @@ fn qcow2_images_with_backing_files() {
     w.clean();
 }
 
-#[test]
+#[stead_test(host)]
 fn a_disk_that_a_guest_made_look_like_qcow2_stays_raw() {
-    let Some(w) = Datastores::new("a_disk_that_a_guest_made_look_like_qcow2_stays_raw", &["qemu-img"]) else {
-        return;
-    };
+    let w = Datastores::new(&["qemu-img"]);
     let disk = w.disk(0);
     run("qemu-img", &["create", "-q", "-f", "qcow2", disk.to_str().unwrap(), "16M"]);
     let vm = vm("<DISK><DISK_ID>0</DISK_ID><DRIVER>raw</DRIVER></DISK>");
@@ -426,9 +401,9 @@ fn a_disk_that_a_guest_made_look_like_qcow2_stays_raw() {
 }
 
 /// A volume as the LVM transfer driver leaves it: a link in the VM's directory to a block device.
-#[test]
+#[stead_test(host)]
 fn block_devices_behind_a_link() {
-    let Some(w) = Datastores::new("block_devices_behind_a_link", &["mkfs.ext4", "losetup"]) else { return };
+    let w = Datastores::new(&["mkfs.ext4", "losetup"]);
     let file = w.dir.join("volume");
     image(&w, &file, "ext4", 32);
     // It stands for a volume, which is not the driver's to remove.
@@ -442,10 +417,10 @@ fn block_devices_behind_a_link() {
 }
 
 /// The process ends before each step in turn; what it left is undone by the next, and mapping works then.
-#[test]
+#[stead_test(host)]
 fn a_crash_before_any_step_leaves_nothing() {
     let programs = ["sfdisk", "mkfs.ext4", "qemu-img", "qemu-storage-daemon"];
-    let Some(w) = Datastores::new("a_crash_before_any_step_leaves_nothing", &programs) else { return };
+    let w = Datastores::new(&programs);
     partitioned(&w, &w.dir.join("ds/1/base"), "gpt");
     let disk = w.disk(0);
     run(
@@ -482,9 +457,9 @@ fn a_crash_before_any_step_leaves_nothing() {
     println!("crashed before each of {steps} steps");
 }
 
-#[test]
+#[stead_test(host)]
 fn a_failed_disk_is_undone_at_once() {
-    let Some(w) = Datastores::new("a_failed_disk_is_undone_at_once", &["mkfs.ext4"]) else { return };
+    let w = Datastores::new(&["mkfs.ext4"]);
     image(&w, &w.disk(0), "ext4", 32);
     // The mountpoint cannot be made: something is in its place.
     fs::create_dir_all(w.dir.join("run/one-7")).unwrap();

@@ -9,7 +9,7 @@ use stead_incus::{Dialect, Endpoint};
 use stead_one::{Context, say::Ending, scripts};
 use stead_testkit::{
     fake::{Fake, FakeBuilder},
-    host::{Scratch, lacks_root_or_programs, run, skipped},
+    host::{Scratch, run},
 };
 
 /// A VM with a device of every kind; `{}` of its texts are what is replaced in turn.
@@ -159,12 +159,4 @@ impl Drop for Host {
         let cancel = ["one-7", "host", "7", "host"].map(str::to_owned);
         scripts::run_named("cancel", &cancel, &self.context, io::empty(), &mut out, &mut err);
     }
-}
-
-pub fn can_run(test: &str) -> bool {
-    if !Path::new("/dev/loop-control").exists() {
-        skipped(test, "no loop devices here");
-        return false;
-    }
-    !lacks_root_or_programs(test, &["mkfs.ext4"])
 }

@@ -1,7 +1,7 @@
 //! Hostile documents and arguments through the scripts themselves: each field of a VM in turn is something that a
 //! shell, a path or a log could be led astray with.
 
-use super::host::{Host, VM, can_run};
+use super::host::{Host, VM};
 use std::{
     io::{self, Read},
     time::Instant,
@@ -10,6 +10,7 @@ use stead_one::{
     say::Ending,
     scripts::{SCRIPTS, Stdin},
 };
+use stead_testkit::{skip::require_device, stead_test};
 
 /// The document's texts as ranges of it.
 fn texts(document: &str) -> Vec<std::ops::Range<usize>> {
@@ -17,11 +18,9 @@ fn texts(document: &str) -> Vec<std::ops::Range<usize>> {
     tree.descendants().filter(|n| n.is_text()).map(|n| n.range()).collect()
 }
 
-#[test]
+#[stead_test(host, programs("mkfs.ext4"))]
 fn no_field_of_a_document_reaches_a_shell_or_another_vm() {
-    if !can_run("no_field_of_a_document_reaches_a_shell_or_another_vm") {
-        return;
-    }
+    require_device("/dev/loop-control");
     let w = Host::new();
     let deploy = ["/ds/0/7/deployment.0", "host", "7", "host"];
     let answer = w.run("deploy", &deploy, VM.as_bytes());
@@ -49,11 +48,9 @@ fn no_field_of_a_document_reaches_a_shell_or_another_vm() {
     assert!(taken > 50 && refused > 100, "{taken} taken, {refused} refused");
 }
 
-#[test]
+#[stead_test(host, programs("mkfs.ext4"))]
 fn no_argument_reaches_a_shell_or_another_vm() {
-    if !can_run("no_argument_reaches_a_shell_or_another_vm") {
-        return;
-    }
+    require_device("/dev/loop-control");
     let w = Host::new();
     let action = format!("<VMM_DRIVER_ACTION_DATA><HOST>host</HOST>{VM}</VMM_DRIVER_ACTION_DATA>");
     let checkpoint = w.dir.join("ds/0/7/checkpoint").display().to_string();
@@ -90,11 +87,9 @@ fn no_argument_reaches_a_shell_or_another_vm() {
 }
 
 /// Input that is not a document ends in an error at once, however long it is.
-#[test]
+#[stead_test(host, programs("mkfs.ext4"))]
 fn what_is_no_document_is_refused_in_time() {
-    if !can_run("what_is_no_document_is_refused_in_time") {
-        return;
-    }
+    require_device("/dev/loop-control");
     let w = Host::new();
     let bomb = "<!DOCTYPE v [<!ENTITY a \"aaaaaaaaaa\"><!ENTITY b \"&a;&a;&a;&a;&a;&a;&a;&a;\"><!ENTITY c \"&b;&b;&b;&b;&b;&b;&b;&b;\">]><VM><ID>&c;</ID></VM>";
     let large = || (&b"<VM><ID>7</ID><NAME>"[..]).chain(io::repeat(b'x').take(100 << 20));

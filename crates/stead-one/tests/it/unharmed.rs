@@ -1,6 +1,6 @@
 //! What scripts must leave alone although it looks like theirs.
 
-use super::host::{Host, VM, can_run};
+use super::host::{Host, VM};
 use std::{
     fs, io,
     time::{Duration, SystemTime},
@@ -11,16 +11,16 @@ use stead_os::mountinfo;
 use stead_testkit::{
     fake::{Fake, Fault, Usage},
     host::run,
+    skip::require_device,
+    stead_test,
 };
 
 const DEPLOY: [&str; 4] = ["/ds/0/7/deployment.0", "host", "7", "host"];
 
 /// Somebody makes an instance of the same name between a deploy's look and its own attempt.
-#[test]
+#[stead_test(host, programs("mkfs.ext4"))]
 fn a_deploy_that_fails_removes_only_what_it_made() {
-    if !can_run("a_deploy_that_fails_removes_only_what_it_made") {
-        return;
-    }
+    require_device("/dev/loop-control");
     let w = Host::new();
     let theirs = NewInstance { name: "one-7".into(), ..NewInstance::default() };
     w.fake.put_instance("default", "none", &theirs, true, Usage::default());
@@ -34,11 +34,9 @@ fn a_deploy_that_fails_removes_only_what_it_made() {
 }
 
 /// OpenNebula repeats an action whose answer it did not hear. A disk that was mounted anew would be gone from the instance.
-#[test]
+#[stead_test(host, programs("mkfs.ext4"))]
 fn a_disk_that_is_attached_stays_as_it_is() {
-    if !can_run("a_disk_that_is_attached_stays_as_it_is") {
-        return;
-    }
+    require_device("/dev/loop-control");
     let w = Host::new();
     assert_eq!(w.run("deploy", &DEPLOY, VM.as_bytes()).ending, Ending::Success);
     fs::File::create(w.dir.join("ds/0/7/disk.4")).unwrap().set_len(4 << 20).unwrap();
@@ -57,11 +55,9 @@ fn a_disk_that_is_attached_stays_as_it_is() {
 }
 
 /// The name of a member may lead to a host that has nothing to release: its success would say that the disks are free.
-#[test]
+#[stead_test(host, programs("mkfs.ext4"))]
 fn only_the_member_that_is_meant_releases() {
-    if !can_run("only_the_member_that_is_meant_releases") {
-        return;
-    }
+    require_device("/dev/loop-control");
     let w = Host::with(|| Fake::cluster(Dialect::Incus, 2));
     let release = |member| w.run("release", &["one-7", member, "host", "7", "host"], io::empty());
     for own in ["node1", "-"] {
@@ -76,11 +72,9 @@ fn only_the_member_that_is_meant_releases() {
 }
 
 /// A VM's directory that is gone may have been deleted, or its datastore may not be there at the moment.
-#[test]
+#[stead_test(host, programs("mkfs.ext4"))]
 fn only_what_is_certainly_deleted_is_cleared() {
-    if !can_run("only_what_is_certainly_deleted_is_cleared") {
-        return;
-    }
+    require_device("/dev/loop-control");
     let w = Host::new();
     let datastore = w.dir.join("ds/0");
     let mark = w.dir.join("run/gone/one-7");
@@ -132,11 +126,9 @@ fn only_what_is_certainly_deleted_is_cleared() {
 }
 
 /// A guest has powered itself off, and the next deploy cannot succeed.
-#[test]
+#[stead_test(host, programs("mkfs.ext4"))]
 fn a_deploy_that_cannot_succeed_keeps_the_stopped_instance() {
-    if !can_run("a_deploy_that_cannot_succeed_keeps_the_stopped_instance") {
-        return;
-    }
+    require_device("/dev/loop-control");
     let w = Host::new();
     assert_eq!(w.run("deploy", &DEPLOY, VM.as_bytes()).ending, Ending::Success);
     w.fake.set_status("default", "one-7", "Stopped");
@@ -145,11 +137,9 @@ fn a_deploy_that_cannot_succeed_keeps_the_stopped_instance() {
     assert!(w.fake.whereabouts("default", "one-7").is_some());
 }
 
-#[test]
+#[stead_test(host, programs("mkfs.ext4"))]
 fn an_ephemeral_instance_is_not_deleted_by_a_restart() {
-    if !can_run("an_ephemeral_instance_is_not_deleted_by_a_restart") {
-        return;
-    }
+    require_device("/dev/loop-control");
     let w = Host::new();
     let imported = NewInstance { name: "wild".into(), ephemeral: true, ..NewInstance::default() };
     w.fake.put_instance("default", "none", &imported, true, Usage::default());
@@ -161,11 +151,9 @@ fn an_ephemeral_instance_is_not_deleted_by_a_restart() {
 }
 
 /// The checkpoint may say that another host runs the VM.
-#[test]
+#[stead_test(host, programs("mkfs.ext4"))]
 fn a_checkpoint_of_a_newer_release_stops_a_deploy() {
-    if !can_run("a_checkpoint_of_a_newer_release_stops_a_deploy") {
-        return;
-    }
+    require_device("/dev/loop-control");
     let w = Host::new();
     let checkpoint = w.dir.join("ds/0/7/checkpoint");
     fs::write(&checkpoint, r#"{"version":2}"#).unwrap();

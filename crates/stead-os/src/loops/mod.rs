@@ -344,6 +344,7 @@ pub fn partitions(device: &Path) -> Result<Vec<Partition>, PathError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use stead_testkit::{skip::require_device, stead_test};
 
     #[test]
     fn options_become_the_kernels_flags() {
@@ -366,12 +367,9 @@ mod tests {
     }
 
     /// Needs root and the loop driver; the other tests of devices are in `tests/it/host.rs`.
-    #[test]
+    #[stead_test(host)]
     fn the_way_of_old_kernels_does_the_same() {
-        if !rustix::process::geteuid().is_root() || !Path::new(CONTROL).exists() {
-            eprintln!("SKIP the_way_of_old_kernels_does_the_same: needs root and {CONTROL}");
-            return;
-        }
+        require_device(CONTROL);
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("disk");
         fs::write(&file, vec![7; 8192]).unwrap();

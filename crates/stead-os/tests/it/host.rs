@@ -1,4 +1,4 @@
-//! Loop devices, mounts, cgroups and QEMU's storage daemon on this host. What cannot run here says `SKIP`.
+//! Loop devices, mounts, cgroups and QEMU's storage daemon on this host.
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::{
@@ -11,33 +11,16 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_os::{
-    LoopDevice, Program, cgroup, command,
+    LoopDevice, Program, cgroup,
     loops::{self, Options},
     mountinfo,
 };
+use stead_testkit::{
+    skip::{Skip, require_device, skip},
+    stead_test,
+};
 
 const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Whether a test cannot run here; prints `SKIP` with the reason if so.
-fn skip(name: &str, programs: &[&str]) -> bool {
-    let reason = if !rustix::process::geteuid().is_root() {
-        "needs root".to_owned()
-    } else if let Some(missing) = programs.iter().find(|p| command::find(p).is_none()) {
-        format!("there is no {missing}")
-    } else {
-        return false;
-    };
-    println!("SKIP {name}: {reason}");
-    true
-}
-
-fn skip_loops(name: &str, programs: &[&str]) -> bool {
-    let missing = !Path::new(loops::CONTROL).exists();
-    if missing {
-        println!("SKIP {name}: there is no {}", loops::CONTROL);
-    }
-    missing || skip(name, programs)
-}
 
 /// A mount that ends with the test.
 struct Mounted(PathBuf);
@@ -48,11 +31,8 @@ impl Drop for Mounted {
     }
 }
 
-#[test]
+#[stead_test(host)]
 fn mounts_of_any_name_are_found() {
-    if skip("mounts_of_any_name_are_found", &[]) {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let top = dir.path().canonicalize().unwrap();
     let names: [&[u8]; 5] = [b"a b", b"c\td\ne", b"back\\slash\\040", b"#hash", b"\xff\xfe - "];
@@ -75,11 +55,9 @@ fn mounts_of_any_name_are_found() {
     }
 }
 
-#[test]
+#[stead_test(host)]
 fn a_window_of_a_file_is_a_device_that_is_found_by_its_file() {
-    if skip_loops("a_window_of_a_file_is_a_device_that_is_found_by_its_file", &[]) {
-        return;
-    }
+    require_device(loops::CONTROL);
     let dir = tempfile::tempdir().unwrap();
     let (file, link, other) = (dir.path().join("a b"), dir.path().join("link"), dir.path().join("other"));
     fs::write(&file, [vec![1; 4096], vec![2; 4096], vec![3; 4096]].concat()).unwrap();
@@ -122,11 +100,9 @@ fn until_detached(file: &Path) {
     }
 }
 
-#[test]
+#[stead_test(host)]
 fn a_device_in_use_detaches_after_its_last_use() {
-    if skip_loops("a_device_in_use_detaches_after_its_last_use", &[]) {
-        return;
-    }
+    require_device(loops::CONTROL);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("disk");
     fs::write(&file, vec![7; 4096]).unwrap();
@@ -137,11 +113,9 @@ fn a_device_in_use_detaches_after_its_last_use() {
     until_detached(&file);
 }
 
-#[test]
+#[stead_test(host)]
 fn a_device_takes_over_the_size_of_its_file() {
-    if skip_loops("a_device_takes_over_the_size_of_its_file", &[]) {
-        return;
-    }
+    require_device(loops::CONTROL);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("disk");
     fs::write(&file, vec![0; 4096]).unwrap();
@@ -152,11 +126,9 @@ fn a_device_takes_over_the_size_of_its_file() {
     drop(device);
 }
 
-#[test]
+#[stead_test(host, programs("sfdisk", "partx"))]
 fn partitions_are_found_when_asked_for() {
-    if skip_loops("partitions_are_found_when_asked_for", &["sfdisk", "partx"]) {
-        return;
-    }
+    require_device(loops::CONTROL);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("disk");
     fs::File::create(&file).unwrap().set_len(8 << 20).unwrap();
@@ -184,18 +156,13 @@ fn partitions_are_found_when_asked_for() {
     assert_eq!(found[1].device.to_str(), Some(&*format!("{}p2", scanned.path().display())));
 }
 
-#[test]
+#[stead_test(host)]
 fn a_program_and_its_children_are_in_their_group_from_the_start() {
-    if skip("a_program_and_its_children_are_in_their_group_from_the_start", &[]) {
-        return;
-    }
     // A version 1 cpuset accepts no process before it is configured.
     let usable = |h: &cgroup::Hierarchy| !h.read_only && !h.has_v1("cpuset");
     let here: Vec<_> = cgroup::hierarchies(&mountinfo::read().unwrap()).into_iter().filter(usable).collect();
     if here.is_empty() {
-        return println!(
-            "SKIP a_program_and_its_children_are_in_their_group_from_the_start: there is no writable cgroup"
-        );
+        skip(Skip::Other("needs a writable cgroup".into()));
     }
     struct Groups(Vec<PathBuf>);
     impl Drop for Groups {
@@ -243,13 +210,9 @@ fn a_program_and_its_children_are_in_their_group_from_the_start() {
 }
 
 #[cfg(feature = "qmp")]
-#[tokio::test(flavor = "current_thread")]
+#[stead_test(files, programs("qemu-storage-daemon", "qemu-img"))]
 async fn a_real_daemon_grows_an_image() {
     use stead_os::qmp::{BlockResize, Qmp, QmpError, SystemPowerdown};
-    let name = "a_real_daemon_grows_an_image";
-    if let Some(missing) = ["qemu-storage-daemon", "qemu-img"].iter().find(|p| command::find(p).is_none()) {
-        return println!("SKIP {name}: there is no {missing}");
-    }
     let dir = tempfile::tempdir().unwrap();
     let image = dir.path().join("disk.qcow2");
     let show = image.to_str().unwrap();

@@ -34,10 +34,8 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
-use stead_agent::{
-    Identity,
-    lobby::{Lobby, Seat},
-};
+use stead_agent::Identity;
+use stead_http::limiter::{HandshakeLimiter, Permit};
 use stead_model::NodeName;
 use stead_os::chain;
 use tokio::{
@@ -138,7 +136,7 @@ impl Lan {
     }
 
     async fn run(self: Arc<Self>, listener: TcpListener) {
-        let mut newcomers = Lobby::new(MAX_NEWCOMERS);
+        let mut newcomers = HandshakeLimiter::new(MAX_NEWCOMERS);
         let mut peers = self.peers.clone();
         let mut tasks = JoinSet::new();
         let mut dialled = BTreeMap::new();
@@ -151,7 +149,7 @@ impl Lan {
                 Ok(()) = peers.changed() => {}
                 Some(_) = tasks.join_next() => {}
                 (tcp, from) = self.accept(&listener) => {
-                    tasks.spawn(self.clone().admit(tcp, from, newcomers.enter(from.ip())));
+                    tasks.spawn(self.clone().admit(tcp, from, newcomers.admit(from.ip())));
                 }
             }
         }
@@ -227,9 +225,9 @@ impl Lan {
     }
 
     /// Takes a connection, which may come from anybody.
-    async fn admit(self: Arc<Self>, tcp: TcpStream, from: SocketAddr, seat: Seat) {
+    async fn admit(self: Arc<Self>, tcp: TcpStream, from: SocketAddr, seat: Permit) {
         let greeted = in_time(async { Ok(self.greet(tcp, from).await) });
-        let Some(greeted) = seat.during(greeted).await else { return };
+        let Some(greeted) = seat.run(greeted).await else { return };
         let admitted = greeted.unwrap_or_else(|e| Err(Refusal::Handshake(e)));
         let ended = match admitted {
             Ok(Some((claim, stream))) => self.carry(claim, stream).await,

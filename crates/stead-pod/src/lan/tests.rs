@@ -4,6 +4,7 @@ use super::*;
 use stead_agent::pki::{ClusterCa, OffsetDateTime};
 use stead_model::ClusterName;
 use stead_switch::{Server, Stopper, frame::announced};
+use stead_testkit::stead_test;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::UnixStream,
@@ -164,13 +165,9 @@ async fn pods_form_one_lan() {
     assert_eq!(trunks.collect::<BTreeSet<_>>(), BTreeSet::from(["n2".into(), "n3".into()]));
 }
 
-#[tokio::test]
+#[stead_test(files, long)]
 async fn a_pod_has_more_than_255_peers() {
-    if std::env::var_os("STEAD_TEST_FAULTS").is_none() {
-        return println!(
-            "SKIP a_pod_has_more_than_255_peers: `make faults` runs it: it takes thousands of files"
-        );
-    }
+    // Opens thousands of file descriptors.
     stead_os::origin::allow_files();
     let cluster = Cluster::new();
     let mut first = cluster.pod("a", None).await;

@@ -125,10 +125,10 @@ fn moves(plan: &PlanView) -> Markup {
 
 #[cfg(test)]
 mod tests {
-    use super::super::example;
-    use super::*;
+    use super::{super::example, *};
     use std::{fs, process::Command};
-    use stead_os::command;
+
+    use stead_testkit::{skip::require_programs, stead_test};
 
     /// What a browser makes of it: the title has the width of the page beside that of the window, and what is cut off or has no size.
     const MEASURE: &str = "<script>
@@ -137,14 +137,12 @@ mod tests {
         document.title = [document.documentElement.scrollWidth <= innerWidth, all.length, bad.map(e => e.outerHTML)].join('|');
         </script>";
 
-    #[test]
+    #[stead_test(files)]
     fn a_browser_shows_all_of_it() {
         let text = text(&example());
         assert!(!text.contains("<b>") && !text.contains("http"), "names are escaped, and nothing is loaded");
         let browser = "chromium-headless-shell";
-        if command::find(browser).is_none() {
-            return stead_testkit::host::skipped("a_browser_shows_all_of_it", &format!("no {browser}"));
-        }
+        require_programs(&[browser]);
         let dir = tempfile::tempdir().unwrap();
         let page = dir.path().join("page.html");
         fs::write(&page, text + MEASURE).unwrap();

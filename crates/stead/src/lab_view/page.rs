@@ -97,11 +97,12 @@ mod tests {
     use super::*;
     use std::{fs, process::Command};
     use stead_model::{ClusterSpec, Topology};
-    use stead_os::command;
+
+    use stead_testkit::{skip::require_programs, stead_test};
 
     const LAB: &str = include_str!("../../../../examples/labs/diamond.yaml");
 
-    #[test]
+    #[stead_test(files)]
     fn a_browser_shows_what_happens() {
         let topology = Topology::of(&ClusterSpec::from_yaml("lab", LAB).unwrap()).unwrap();
         let picture = Picture::of(&topology);
@@ -114,9 +115,7 @@ mod tests {
         seen.rates.insert("node1:eth1".to_owned(), 5 << 20);
         let event = serde_json::to_string(&elements(&picture, &seen)).unwrap();
         let browser = "chromium-headless-shell";
-        if command::find(browser).is_none() {
-            return stead_testkit::host::skipped("a_browser_shows_what_happens", &format!("no {browser}"));
-        }
+        require_programs(&[browser]);
         // The page gets one event, and reports the result in its title.
         let page = text("diamond", &picture).replace(
             r#"new EventSource("events")"#,

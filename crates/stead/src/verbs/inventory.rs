@@ -156,6 +156,10 @@ pub fn literal(value: Value) -> Value {
 mod tests {
     use super::*;
     use std::{fs, os::unix::fs::PermissionsExt, process::Command};
+    use stead_testkit::{
+        skip::{Skip, skip},
+        stead_test,
+    };
 
     #[test]
     fn ordinary_names_are_unchanged() {
@@ -165,11 +169,10 @@ mod tests {
         assert_eq!(literal(variables.clone()), variables);
     }
 
-    #[test]
+    #[stead_test(files)]
     fn ansible_does_not_evaluate_names() {
         let Some(ansible) = stead_os::command::find_own("ansible") else {
-            println!("SKIP ansible_does_not_evaluate_names: ansible is not installed");
-            return;
+            skip(Skip::MissingProgram("ansible".into()));
         };
         let mut hosts = Hosts::default();
         let more = json!({ "stead_instance": "{{7*7}}/e1" });

@@ -2,14 +2,15 @@
 
 use crate::common::{World, eventually};
 use std::{fs, io::Write, process::Stdio};
+use stead_testkit::stead_test;
 
 fn yaml(name: &str, nodes: u32, more: &str) -> String {
     format!("name: {name}\nimage: base\nnodes: {nodes}\nmachine: {{backend: namespace}}\n{more}")
 }
 
-#[test]
+#[stead_test(host)]
 fn up_is_idempotent_and_down_leaves_nothing() {
-    let Some(w) = World::new("up_is_idempotent_and_down_leaves_nothing", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let file = w.file("t-idem", &yaml("t-idem", 2, ""));
     let plan = w.ok(&["up", &file, "--dry-run"]);
     let lines = [
@@ -43,10 +44,9 @@ fn up_is_idempotent_and_down_leaves_nothing() {
     w.ok(&["down", "t-idem", "--if-exists"]);
 }
 
-#[test]
+#[stead_test(host)]
 fn a_name_is_refused_that_another_state_directory_uses() {
-    let test = "a_name_is_refused_that_another_state_directory_uses";
-    let (Some(one), Some(two)) = (World::new(test, &["base"]), World::new(test, &["base"])) else { return };
+    let (one, two) = (World::new(&["base"]), World::new(&["base"]));
     one.ok(&["up", &one.file("t-name", &yaml("t-name", 1, ""))]);
     let file = two.file("t-name", &yaml("t-name", 1, ""));
     for args in [&["up", file.as_str()][..], &["up", file.as_str(), "--dry-run"]] {
@@ -62,9 +62,9 @@ fn a_name_is_refused_that_another_state_directory_uses() {
     two.down("t-name");
 }
 
-#[test]
+#[stead_test(host)]
 fn nodes_are_reached() {
-    let Some(w) = World::new("nodes_are_reached", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let file = w.file("t-reach", &yaml("t-reach", 2, ""));
     w.ok(&["up", &file]);
     // exec: output, exit codes, standard input, environment.
@@ -190,9 +190,9 @@ fn freeze(w: &World, cluster: &str, node: &str) {
     w.exec(cluster, node, &["sh", "-c", script]);
 }
 
-#[test]
+#[stead_test(host)]
 fn a_node_reboots_and_comes_back() {
-    let Some(w) = World::new("a_node_reboots_and_comes_back", &["base"]) else { return };
+    let w = World::new(&["base"]);
     // What could not be set is seen by everybody, not only in the details.
     let swappiness = fs::read_to_string("/proc/sys/vm/swappiness").unwrap().trim().to_owned();
     let file =
@@ -213,9 +213,9 @@ fn a_node_reboots_and_comes_back() {
     w.down("t-reboot");
 }
 
-#[test]
+#[stead_test(host)]
 fn scaling_and_overlays_converge() {
-    let Some(w) = World::new("scaling_and_overlays_converge", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let overlay = w.state.join("overlay");
     fs::create_dir_all(overlay.join("etc")).unwrap();
     fs::write(overlay.join("etc/motd"), "one\n").unwrap();
@@ -247,9 +247,9 @@ fn scaling_and_overlays_converge() {
     w.down("t-scale");
 }
 
-#[test]
+#[stead_test(host)]
 fn disks_outlive_a_reboot_and_down_with_keep_disks() {
-    let Some(w) = World::new("disks_outlive_a_reboot_and_down_with_keep_disks", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let text = "name: t-disk\nimage: base\nnodes: 1\nmachine:\n  backend: namespace\n  persistent_root: true\n  disks: [{name: data, size: 256MiB, role: data}]\n";
     let file = w.file("t-disk", text);
     w.ok(&["up", &file]);
@@ -263,11 +263,9 @@ fn disks_outlive_a_reboot_and_down_with_keep_disks() {
     w.down("t-disk");
 }
 
-#[test]
+#[stead_test(host)]
 fn two_clusters_with_the_same_addresses_run_side_by_side() {
-    let Some(w) = World::new("two_clusters_with_the_same_addresses_run_side_by_side", &["base"]) else {
-        return;
-    };
+    let w = World::new(&["base"]);
     let a = w.file("t-side-a", &yaml("t-side-a", 1, "publish: ['127.0.0.1:0:node1:8484']\n"));
     let b = w.file("t-side-b", &yaml("t-side-b", 1, ""));
     w.ok(&["up", &a]);
@@ -280,9 +278,9 @@ fn two_clusters_with_the_same_addresses_run_side_by_side() {
     w.down("t-side-b");
 }
 
-#[test]
+#[stead_test(host)]
 fn a_failing_service_is_told_and_takes_nothing_down() {
-    let Some(w) = World::new("a_failing_service_is_told_and_takes_nothing_down", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let more = "services: [{name: broken, command: [/bin/false], restart: never}, {name: ticker, command: [/bin/sh, -c, 'while sleep 0.1; do echo tick; done']}]\n";
     let file = w.file("t-fail", &yaml("t-fail", 1, more));
     let up = w.stead(&["up", &file]);
@@ -301,9 +299,9 @@ fn a_failing_service_is_told_and_takes_nothing_down() {
 }
 
 /// Somebody deletes a cluster's files while it runs.
-#[test]
+#[stead_test(host)]
 fn machines_without_files_are_ended() {
-    let Some(w) = World::new("machines_without_files_are_ended", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let file = w.file("t-gone", &yaml("t-gone", 2, ""));
     for left in [None, Some("cluster.json")] {
         w.ok(&["up", &file]);

@@ -9,6 +9,7 @@ use std::{
     process::{Command, Stdio},
 };
 use stead_model::{PodFile, text};
+use stead_testkit::stead_test;
 
 /// The release's name.
 const RELEASE: &str = "lab";
@@ -77,9 +78,9 @@ fn examples() -> BTreeMap<String, String> {
     files.map(named).collect()
 }
 
-#[test]
+#[stead_test(files)]
 fn values_become_objects() {
-    let Some(helm) = helm("values_become_objects") else { return };
+    let helm = helm();
     let lint = run(&helm, &["lint", "--strict", "charts/stead"]);
     assert!(lint.code == 0, "{lint:?}");
     let usual = objects(&helm, &[]);
@@ -102,9 +103,9 @@ fn values_become_objects() {
     assert!(objects(&helm, &["--set", "fullnameOverride=incus"]).contains_key("StatefulSet incus"));
 }
 
-#[test]
+#[stead_test(files)]
 fn a_tag_may_look_like_a_number() {
-    let Some(helm) = helm("a_tag_may_look_like_a_number") else { return };
+    let helm = helm();
     for (tag, image) in [("1", "localhost/stead-pod:1\""), ("1.10-a", "localhost/stead-pod:1.10-a\"")] {
         let value = format!("image.tag={tag}");
         let said = run(&helm, &["template", RELEASE, "charts/stead", "--set", &value]);
@@ -112,16 +113,16 @@ fn a_tag_may_look_like_a_number() {
     }
 }
 
-#[test]
+#[stead_test(files)]
 fn members_of_compose_have_a_pod_file() {
     let path = repository("examples/pod/pod.yaml");
     let file = PodFile::from_yaml("pod.yaml", &fs::read_to_string(path).unwrap());
     assert!(file.unwrap_or_else(|e| panic!("{e}")).peers.is_some());
 }
 
-#[test]
+#[stead_test(files)]
 fn values_that_cannot_work_are_refused() {
-    let Some(helm) = helm("values_that_cannot_work_are_refused") else { return };
+    let helm = helm();
     for (value, why) in [
         ("replicaCount=3", "'replicaCount' not allowed"),
         ("mode=kvm", "'auto', 'vm', 'vm-tap', 'nested'"),

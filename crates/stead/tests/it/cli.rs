@@ -59,6 +59,7 @@ impl Place {
 
     fn run(&self, args: &[&str]) -> Said {
         let context = Context {
+            log_filter: None,
             exe: "/usr/bin/stead".into(),
             directory: self.path("cwd"),
             state_dir: Some(self.path("state")),

@@ -1,14 +1,18 @@
 //! The client of the engines' API on real engines: the checks that the fake passes too (`stead_testkit::body`), and
 //! those that need a real engine: commands, files, measurements, copies between servers, restarts.
 
-use crate::common::{World, eventually};
-use crate::engine::{client, copies, real, remove_all, unix_client};
+use crate::{
+    common::{World, eventually},
+    engine::{client, copies, real, remove_all, unix_client},
+};
 use std::time::Duration;
 use stead_incus::{Client, Delivery, Dialect, Error, EventFilter, requests::instances};
 use stead_testkit::{
     body::{self, Env, Group},
     image,
     parts::Parts,
+    skip::Skip,
+    stead_test,
 };
 
 fn cluster_file(name: &str, image: &str, network: u8, nodes: u8) -> String {
@@ -29,8 +33,8 @@ fn env(w: &World, client: Client, flavour: &str, starts: bool) -> Env {
 
 /// All checks on one engine: over HTTPS, and the shared ones again over the unix socket. `no_instances`: why none can
 /// be started here.
-fn whole(test: &str, image: &str, dialect: Dialect, network: u8, no_instances: Option<&str>) {
-    let Some(w) = World::new(test, &[image]) else { return };
+fn whole(image: &str, dialect: Dialect, network: u8, no_instances: Option<Skip>) {
+    let w = World::new(&[image]);
     let name = format!("t-client-{network}");
     w.ok(&["up", &w.file(&name, &cluster_file(&name, image, network, 2))]);
     let runtime = runtime();
@@ -51,8 +55,8 @@ fn whole(test: &str, image: &str, dialect: Dialect, network: u8, no_instances: O
     run("https", &https, &real::GROUPS);
     run("https", &https, &[copies::COPIES]);
     run("unix", &unix, &body::GROUPS);
-    if let Some(why) = no_instances {
-        parts.skip("running instances", why);
+    if let Some(reason) = no_instances {
+        parts.skip("running instances", reason);
     } else {
         run("https", &https, &real::OF_RUNNING_INSTANCES);
         run("unix", &unix, &[real::COMMANDS]);
@@ -97,21 +101,21 @@ fn restarted(w: &World, runtime: &tokio::runtime::Runtime, env: &Env, cluster: &
     });
 }
 
-#[test]
+#[stead_test(engine)]
 fn the_client_on_incus_6() {
-    whole("the_client_on_incus_6", "incus-node", Dialect::Incus, 96, None);
+    whole("incus-node", Dialect::Incus, 96, None);
 }
 
 /// `make test` builds its image; `make images` leaves it out.
-#[test]
+#[stead_test(engine)]
 fn the_client_on_incus_7() {
     // LXC 7 starts nothing under cgroup version 1: "unsupported cgroup layout".
     let unified = std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
-    let why = (!unified).then_some("this host has no cgroup version 2 hierarchy");
-    whole("the_client_on_incus_7", "incus7-node", Dialect::Incus, 94, why);
+    let why = (!unified).then_some(Skip::NoCgroupV2);
+    whole("incus7-node", Dialect::Incus, 94, why);
 }
 
-#[test]
+#[stead_test(engine)]
 fn the_client_on_lxd_5() {
-    whole("the_client_on_lxd_5", "lxd-node", Dialect::Lxd, 95, None);
+    whole("lxd-node", Dialect::Lxd, 95, None);
 }

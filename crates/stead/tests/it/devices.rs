@@ -3,7 +3,7 @@
 use crate::{
     common::{
         World,
-        faults::{Random, killed, often},
+        faults::{Random, killed},
         said,
     },
     machine::{command, nothing_left, phase, prepared},
@@ -16,21 +16,25 @@ use std::{
     process::{Command, Stdio},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
-use stead_testkit::wait::{EMULATED, within};
+use stead_testkit::{
+    needs::repetitions,
+    stead_test,
+    wait::{EMULATED, within},
+};
 
-#[test]
+#[stead_test(vm)]
 fn a_machine_goes_on_where_it_was_with_what_was_plugged_in() {
-    goes_on("a_machine_goes_on_where_it_was_with_what_was_plugged_in", "pc");
+    goes_on("pc");
 }
 
 /// The machine type of KVM, emulated.
-#[test]
+#[stead_test(vm)]
 fn so_does_a_q35_machine() {
-    goes_on("so_does_a_q35_machine", "q35");
+    goes_on("q35");
 }
 
-fn goes_on(test: &str, machine_type: &str) {
-    let Some((w, _)) = prepared(test) else { return };
+fn goes_on(machine_type: &str) {
+    let (w, _) = prepared();
     let metadata = w.file("metadata", "{\"a\": \"told\"}");
     let first = w.file("first", &" ".repeat(512));
     let options = ["--metadata", &metadata, "--screen", "--machine-type", machine_type, "--disk", &first];
@@ -155,9 +159,9 @@ fn machine_file(w: &World, random: &mut Random, kernel: &str, switch: &str) -> V
     file
 }
 
-#[test]
+#[stead_test(vm)]
 fn qemu_takes_whatever_a_machine_file_may_say() {
-    let Some((w, kernel)) = prepared("qemu_takes_whatever_a_machine_file_may_say") else { return };
+    let (w, kernel) = prepared();
     let (mut random, dir) = (Random::new(), w.state.join("q"));
     fs::create_dir_all(&dir).unwrap();
     let switch = dir.join("switch");
@@ -203,15 +207,15 @@ fn qemu_takes_whatever_a_machine_file_may_say() {
 }
 
 /// Whoever suspends a machine is killed at some moment: it runs on, or is suspended, and has what it had in memory.
-#[test]
+#[stead_test(vm, extended)]
 fn a_killed_suspend_costs_no_machine_its_memory() {
-    let Some((w, _)) = prepared("a_killed_suspend_costs_no_machine_its_memory") else { return };
+    let (w, _) = prepared();
     // From a template: what it goes on from was written otherwise than what it is suspended to.
     w.ok(&["machine", "run", "-d", "base", "--name", "web", "--fork"]);
     let exec = |command: &str| w.stead(&["machine", "exec", "-T", "web", "--", "sh", "-c", command]);
     assert_eq!(exec("echo mine >/run/file").code, 0);
     let mut random = Random::new();
-    for _ in 0..often(3, 30) {
+    for _ in 0..repetitions(3, 30) {
         killed(&w, &["machine", "suspend", "web"], Duration::from_millis(100 + random.below(1500)));
         within(EMULATED, "it runs or is suspended", || {
             // Where it was suspended after all.
@@ -226,14 +230,14 @@ fn a_killed_suspend_costs_no_machine_its_memory() {
     nothing_left(&w);
 }
 
-#[test]
+#[stead_test(vm, extended)]
 fn a_killed_fork_leaves_no_machine_and_none_that_stands_still() {
-    let Some((w, _)) = prepared("a_killed_fork_leaves_no_machine_and_none_that_stands_still") else { return };
+    let (w, _) = prepared();
     w.ok(&["machine", "run", "-d", "base", "--name", "web"]);
     let exec = |command: &str| w.stead(&["machine", "exec", "-T", "web", "--", "sh", "-c", command]);
     assert_eq!(exec("dd if=/dev/urandom of=/root/much bs=1M count=200 && sync").code, 0);
     let mut random = Random::new();
-    for _ in 0..often(3, 30) {
+    for _ in 0..repetitions(3, 30) {
         killed(&w, &["machine", "fork", "web"], Duration::from_millis(50 + random.below(400)));
         within(EMULATED, "the original goes on", || exec("true").code == 0);
         if phase(&w, "web-1") != "none" {
@@ -252,9 +256,9 @@ fn a_killed_fork_leaves_no_machine_and_none_that_stands_still() {
     assert_eq!(left.collect::<Vec<_>>(), [".lock"]);
 }
 
-#[test]
+#[stead_test(vm)]
 fn an_image_gets_kernel_arguments() {
-    let Some((w, _)) = prepared("an_image_gets_kernel_arguments") else { return };
+    let (w, _) = prepared();
     let shown = said(
         command(&w, &["machine", "run", "base", "--cmdline", "from=test", "--dry-run"]).output().unwrap(),
     );

@@ -11,9 +11,13 @@ use std::{
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     thread,
 };
+use stead_testkit::{
+    skip::{Skip, skip},
+    stead_test,
+};
 
 /// Puts the instance image into the cluster and launches one container on each of two members, by the stock client.
-fn instances(w: &World, cluster: &str, members: [&str; 2]) -> Option<()> {
+fn instances(w: &World, cluster: &str, members: [&str; 2]) {
     let shown: Value = serde_json::from_str(&w.ok(&["image", "show", "debian-12", "--json"])).unwrap();
     let path = |key: &str| shown["paths"][key].as_str().unwrap().to_owned();
     let run = |args: &[&str]| {
@@ -22,8 +26,7 @@ fn instances(w: &World, cluster: &str, members: [&str; 2]) -> Option<()> {
         Some(said.stdout)
     };
     if run(&["cluster", "list", "--format", "csv"]).is_none() {
-        println!("SKIP {cluster}: the stock client is not installed");
-        return None;
+        skip(Skip::MissingProgram("the engine's client".into()));
     }
     run(&["image", "import", &path("metadata"), &path("rootfs"), "--alias", "debian-12"]);
     for (name, member) in ["c1", "c2"].iter().zip(members) {
@@ -52,7 +55,6 @@ fn instances(w: &World, cluster: &str, members: [&str; 2]) -> Option<()> {
     }
     let said = w.client(cluster, &["exec", "c1", "--", "sh", "-c", "exit 3"]).unwrap();
     assert_eq!(said.code, 3);
-    Some(())
 }
 
 /// Every member is online: what `up` and `scale` promise when they end, so at once.
@@ -82,7 +84,9 @@ fn is_as_written(w: &World, cluster: &str) {
         ("user.g", "123456789012345678901234567890"),
         ("user.h", "1.50"),
     ] {
-        let Some(said) = w.client(cluster, &["profile", "get", "written", key]) else { return };
+        let Some(said) = w.client(cluster, &["profile", "get", "written", key]) else {
+            skip(Skip::MissingProgram("the engine's client".into()))
+        };
         assert_eq!(said.stdout.trim(), value, "{key}: {}", said.stderr);
     }
     let said = w.client(cluster, &["config", "get", "cluster.offline_threshold"]).unwrap();
@@ -107,11 +111,9 @@ fn nests(w: &World, cluster: &str, instance: &str) {
     });
 }
 
-#[test]
+#[stead_test(engine)]
 fn an_engine_that_refuses_its_preseed_ends_up_at_once() {
-    let Some(w) = World::new("an_engine_that_refuses_its_preseed_ends_up_at_once", &["incus-node"]) else {
-        return;
-    };
+    let w = World::new(&["incus-node"]);
     let file = w.file(
         "t-refused",
         "name: t-refused\nimage: incus-node\nnodes: 1\nengine:\n  kind: incus\n  preseed:\n    storage_pools:\n    - {name: other, driver: dir, config: {no.such: x}}\nmachine: {backend: namespace}\n",
@@ -126,9 +128,9 @@ fn an_engine_that_refuses_its_preseed_ends_up_at_once() {
     w.down("t-refused");
 }
 
-#[test]
+#[stead_test(engine)]
 fn three_incus_nodes_run_instances() {
-    let Some(w) = World::new("three_incus_nodes_run_instances", &["incus-node", "debian-12"]) else { return };
+    let w = World::new(&["incus-node", "debian-12"]);
     let file = w.file(
         "t-incus",
         &format!("name: t-incus\nimage: incus-node\nnodes: 3\nengine: {{kind: incus, {WRITTEN}}}\nmachine:\n  backend: namespace\n  disks: [{{name: pool, size: 6GiB, role: storage}}]\n"),
@@ -136,7 +138,7 @@ fn three_incus_nodes_run_instances() {
     w.ok(&["up", &file]);
     online(&w, "t-incus", "incus", 3);
     is_as_written(&w, "t-incus");
-    let Some(()) = instances(&w, "t-incus", ["node1", "node3"]) else { return };
+    instances(&w, "t-incus", ["node1", "node3"]);
     let pools = w.client("t-incus", &["storage", "list", "--format", "csv"]).unwrap().stdout;
     assert!(pools.contains("default,btrfs"), "{pools}");
     nests(&w, "t-incus", "c1");
@@ -173,15 +175,15 @@ fn three_incus_nodes_run_instances() {
 }
 
 /// What a node still has when it leaves: what would be lost keeps it, before anything is stopped; the rest goes where it may go.
-#[test]
+#[stead_test(engine)]
 fn nodes_leave_without_harm() {
-    let Some(w) = World::new("nodes_leave_without_harm", &["incus-node", "debian-12"]) else { return };
+    let w = World::new(&["incus-node", "debian-12"]);
     let file = w.file(
         "t-leave",
         "name: t-leave\nimage: incus-node\nnodes: 3\nengine: incus\nmachine:\n  backend: namespace\n  disks: [{name: data, size: 2GiB, role: data}, {name: pool, size: 4GiB, role: storage}]\n",
     );
     w.ok(&["up", &file]);
-    let Some(()) = instances(&w, "t-leave", ["node2", "node3"]) else { return };
+    instances(&w, "t-leave", ["node2", "node3"]);
     let on = |node: &str, command: &[&str]| w.exec("t-leave", node, command);
     let incus =
         |arguments: &str| on("node1", &[&["incus"][..], &arguments.split(' ').collect::<Vec<_>>()].concat());
@@ -242,7 +244,9 @@ fn nodes_leave_without_harm() {
     kill_process(supervisor, Signal::KILL).unwrap();
     eventually("node2 is down", || w.status("t-leave")["nodes"][1]["phase"] == "stopped");
     let refused = w.stead(&["scale", "t-leave", "1"]);
-    assert!(refused.code == 1 && refused.stderr.contains("would be lost with it (c1)"), "{}", refused.stderr);
+    // Placement may have moved c2 to either member.
+    let names_c1 = ["(c1)", "(c1, c2)"].iter().any(|names| refused.stderr.contains(names));
+    assert!(refused.code == 1 && names_c1, "{}", refused.stderr);
     w.ok(&["scale", "t-leave", "2"]);
     eventually("c1 runs again", || place("c1") == "Running on node2");
 
@@ -258,9 +262,9 @@ fn nodes_leave_without_harm() {
     w.down("t-leave");
 }
 
-#[test]
+#[stead_test(engine)]
 fn two_lxd_nodes_run_instances() {
-    let Some(w) = World::new("two_lxd_nodes_run_instances", &["lxd-node", "debian-12"]) else { return };
+    let w = World::new(&["lxd-node", "debian-12"]);
     let file = w.file(
         "t-lxd",
         &format!("name: t-lxd\nimage: lxd-node\nnodes: 2\nengine: {{kind: lxd, {WRITTEN}}}\nmachine: {{backend: namespace}}\n"),
@@ -268,24 +272,20 @@ fn two_lxd_nodes_run_instances() {
     w.ok(&["up", &file]);
     online(&w, "t-lxd", "lxd", 2);
     is_as_written(&w, "t-lxd");
-    if instances(&w, "t-lxd", ["node1", "node2"]).is_some() {
-        nests(&w, "t-lxd", "c1");
-    }
+    instances(&w, "t-lxd", ["node1", "node2"]);
+    nests(&w, "t-lxd", "c1");
     w.down("t-lxd");
 }
 
-#[test]
+#[stead_test(engine)]
 fn an_instance_outlives_the_reboot_of_its_node() {
-    let Some(w) = World::new("an_instance_outlives_the_reboot_of_its_node", &["incus-node", "debian-12"])
-    else {
-        return;
-    };
+    let w = World::new(&["incus-node", "debian-12"]);
     let file = w.file(
         "t-keep",
         "name: t-keep\nimage: incus-node\nnodes: 2\nengine: incus\nmachine:\n  backend: namespace\n  disks: [{name: state, size: 2GiB, role: data}, {name: pool, size: 4GiB, role: storage}]\n",
     );
     w.ok(&["up", &file]);
-    let Some(()) = instances(&w, "t-keep", ["node1", "node2"]) else { return };
+    instances(&w, "t-keep", ["node1", "node2"]);
     w.client("t-keep", &["exec", "c2", "--", "sh", "-c", "echo kept > /root/file"]).unwrap();
     w.client("t-keep", &["config", "set", "c2", "boot.autostart=true"]).unwrap();
     w.ok(&["reboot", "t-keep", "node2"]);
@@ -319,9 +319,9 @@ fn an_instance_outlives_the_reboot_of_its_node() {
     w.down("t-keep");
 }
 
-#[test]
+#[stead_test(engine)]
 fn a_changed_overlay_file_costs_no_quorum() {
-    let Some(w) = World::new("a_changed_overlay_file_costs_no_quorum", &["incus-node"]) else { return };
+    let w = World::new(&["incus-node"]);
     let motd = w.state.join("overlay/etc/motd");
     fs::create_dir_all(motd.parent().unwrap()).unwrap();
     fs::write(&motd, "one\n").unwrap();
@@ -362,11 +362,9 @@ fn a_changed_overlay_file_costs_no_quorum() {
 
 /// From five members on there are event hubs; and events reach members that listen to hubs alone: the stock client waits
 /// for an operation on another member by them.
-#[test]
+#[stead_test(engine)]
 fn five_incus_nodes_have_event_hubs() {
-    let Some(w) = World::new("five_incus_nodes_have_event_hubs", &["incus-node", "debian-12"]) else {
-        return;
-    };
+    let w = World::new(&["incus-node", "debian-12"]);
     let file = w.file(
         "t-hubs",
         "name: t-hubs\nimage: incus-node\nnodes: 4\nengine: incus\nmachine: {backend: namespace}\n",

@@ -7,7 +7,7 @@ mod twins;
 use crate::{
     common::{
         Said, World, eventually,
-        faults::{Random, killed, often},
+        faults::{Random, killed},
         said,
     },
     engine,
@@ -27,7 +27,14 @@ use stead_incus::{
     requests::instances::{NewInstance, StateAction},
     types::{Config, Devices, Instance},
 };
-use stead_testkit::{host::has_time, image, parts::Parts, wait::SOON};
+use stead_testkit::{
+    image,
+    needs::{is_long_run, repetitions},
+    parts::Parts,
+    skip::Skip,
+    stead_test,
+    wait::SOON,
+};
 
 pub const PROJECT: &str = "default";
 /// What the cluster is called here.
@@ -45,19 +52,19 @@ pub struct Fleet {
 
 impl Fleet {
     /// Three members, and the tiny image.
-    pub fn up(test: &str, name: &'static str, image: &str, network: u8) -> Option<Self> {
-        Self::with_disks(test, name, image, network, "[{name: pool, size: 4GiB, role: storage}]")
+    pub fn up(name: &'static str, image: &str, network: u8) -> Self {
+        Self::with_disks(name, image, network, "[{name: pool, size: 4GiB, role: storage}]")
     }
 
     /// The same with these disks.
-    pub fn with_disks(test: &str, name: &'static str, image: &str, network: u8, disks: &str) -> Option<Self> {
+    pub fn with_disks(name: &'static str, image: &str, network: u8, disks: &str) -> Self {
         let lan = format!("{{ name: lan, ipv4: 10.{network}.0.0/24, ipv6: \"fd{network}::/64\" }}");
-        Self::of(test, name, image, &lan, disks)
+        Self::of(name, image, &lan, disks)
     }
 
     /// The same on this network.
-    pub fn of(test: &str, name: &'static str, image: &str, lan: &str, disks: &str) -> Option<Self> {
-        let w = World::new(test, &[image])?;
+    pub fn of(name: &'static str, image: &str, lan: &str, disks: &str) -> Self {
+        let w = World::new(&[image]);
         let yaml = format!(
             "name: {name}\nimage: {image}\nnodes: 3\nmachine:\n  backend: namespace\n  disks: {disks}\n\
              networks: [{lan}]\n"
@@ -70,7 +77,7 @@ impl Fleet {
             let image = client.upload_image(PROJECT, &files.metadata, Some(&files.rootfs)).await.unwrap();
             client.set_image_alias(PROJECT, "stead-tiny", &image).await.unwrap();
         });
-        Some(Self { w, name, runtime, client })
+        Self { w, name, runtime, client }
     }
 
     /// Has a remote forget its members' own addresses, which lead out of this host from here.
@@ -189,9 +196,9 @@ fn moves(plan: &Value) -> &Vec<Value> {
     plan["moves"].as_array().unwrap()
 }
 
-#[test]
+#[stead_test(engine, extended)]
 fn a_fleet_of_incus_6() {
-    let Some(f) = Fleet::up("a_fleet_of_incus_6", "fl-incus", "incus-node", 97) else { return };
+    let f = Fleet::up("fl-incus", "incus-node", 97);
     trusted(&f, &["incus", "config", "trust", "add"]);
     f.pile();
     let mut parts = Parts::new();
@@ -199,24 +206,23 @@ fn a_fleet_of_incus_6() {
     parts.run("too small", || too_small(&f));
     let with_stock_client = |parts: &mut Parts, name: &str, part: fn(&Fleet)| match f.stock(&["version"]) {
         Some(_) => drop(parts.run(name, || part(&f))),
-        None => parts.skip(name, "the stock client is not installed"),
+        None => parts.skip(name, Skip::MissingProgram(f.client.dialect().client().into())),
     };
     with_stock_client(&mut parts, "newcomers", newcomers);
     with_stock_client(&mut parts, "racks", racks);
     parts.run("windows", || windows(&f));
     parts.run("preferred", || preferred(&f));
     parts.run("killed runs", || killed_runs(&f));
-    match has_time() {
-        true => with_stock_client(&mut parts, "restarted daemons", restarted_daemons),
-        false => parts.skip("restarted daemons", "`make faults` runs it"),
+    if is_long_run() {
+        with_stock_client(&mut parts, "restarted daemons", restarted_daemons);
     }
     parts.end();
     f.w.down(f.name);
 }
 
-#[test]
+#[stead_test(engine)]
 fn a_fleet_of_lxd_5() {
-    let Some(f) = Fleet::up("a_fleet_of_lxd_5", "fl-lxd", "lxd-node", 98) else { return };
+    let f = Fleet::up("fl-lxd", "lxd-node", 98);
     trusted(&f, &["lxc", "config", "trust", "add", "--name"]);
     f.pile();
     let mut parts = Parts::new();
@@ -519,7 +525,7 @@ fn killed_runs(f: &Fleet) {
     let began = Instant::now();
     f.fleet_ok(&["rebalance", "--policy", &drains[0], "--at-once", "3"]);
     let mut takes = began.elapsed();
-    let kills = often(3, 50);
+    let kills = repetitions(3, 50);
     let (mut landed, mut drained, mut unfinished) = (0, 0, 0);
     while landed < kills || unfinished == 0 {
         drained += 1;

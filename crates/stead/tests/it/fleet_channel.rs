@@ -11,13 +11,13 @@ use stead_incus::{
     Client,
     requests::instances::{InstanceSource, NewInstance, StateAction},
 };
-use stead_testkit::{image, parts::Parts, wait::SOON};
+use stead_testkit::{image, parts::Parts, stead_test, wait::SOON};
 
 const STABLE: &str = "tiny/stable";
 
-#[test]
+#[stead_test(engine)]
 fn channels_of_incus_6() {
-    let Some(f) = Fleet::up("channels_of_incus_6", "fl-channel", "incus-node", 94) else { return };
+    let f = Fleet::up("fl-channel", "incus-node", 94);
     let mut parts = Parts::new();
     parts.run("forward and back", || forward_and_back(&f));
     parts.run("rebuild", || rebuild(&f));

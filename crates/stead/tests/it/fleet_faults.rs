@@ -18,8 +18,9 @@ use std::{
 };
 use stead_incus::{Scope, requests::exec::Command};
 use stead_testkit::{
-    host::{lacks_time, skipped},
     parts::Parts,
+    skip::{Skip, skip},
+    stead_test,
     wait::{SOON, within},
 };
 
@@ -30,11 +31,8 @@ const NOTICED: Duration = Duration::from_secs(300);
 /// How often an upgrade is killed.
 const KILLS: u32 = 50;
 
-fn up(test: &str, name: &'static str, network: u8) -> Option<Fleet> {
-    if lacks_time(test) {
-        return None;
-    }
-    Fleet::with_disks(test, name, "incus-node", network, DISKS)
+fn up(name: &'static str, network: u8) -> Fleet {
+    Fleet::with_disks(name, "incus-node", network, DISKS)
 }
 
 /// Runs a script in an instance; its output.
@@ -59,9 +57,9 @@ fn only(f: &Fleet, names: &[&str]) {
     assert_eq!(volumes, all.into_iter().map(|i| (i.0, i.1)).collect::<Vec<_>>());
 }
 
-#[test]
+#[stead_test(engine, long)]
 fn a_move_survives_links_pools_and_daemons() {
-    let Some(f) = up("a_move_survives_links_pools_and_daemons", "fl-cut", 87) else { return };
+    let f = up("fl-cut", 87);
     f.create("big", "node2", &[]);
     inside(&f, "big", "head -c 30000000 /dev/urandom >/root/data; busybox md5sum /root/data >/root/sum");
     let kill = |member: &str| {
@@ -189,9 +187,9 @@ fn not_frozen(f: &Fleet) {
     assert_eq!(inside(f, "big", "cat /etc/mark"), "mark\n");
 }
 
-#[test]
+#[stead_test(engine, long)]
 fn an_upgrade_of_hosts_survives_kills() {
-    let Some(f) = up("an_upgrade_of_hosts_survives_kills", "fl-kup", 86) else { return };
+    let f = up("fl-kup", 86);
     for (name, member) in ["a", "b", "c"].into_iter().zip(NODES) {
         f.create(name, member, &[]);
     }
@@ -231,9 +229,9 @@ fn an_upgrade_of_hosts_survives_kills() {
     f.w.down(f.name);
 }
 
-#[test]
+#[stead_test(engine, long)]
 fn hosts_and_engines_are_upgraded_in_every_way() {
-    let Some(f) = up("hosts_and_engines_are_upgraded_in_every_way", "fl-ways", 85) else { return };
+    let f = up("fl-ways", 85);
     trusted(&f, &["incus", "config", "trust", "add"]);
     f.create("web", "node2", &[]);
     let mut parts = Parts::new();
@@ -244,7 +242,7 @@ fn hosts_and_engines_are_upgraded_in_every_way() {
     if f.w.stead(&["image", "show", "incus7-node"]).code == 0 {
         parts.run("an engine by commands", || by_commands(&f));
     } else {
-        parts.skip("an engine by commands", "image incus7-node is not built: run `make images`");
+        parts.skip("an engine by commands", Skip::MissingImage("incus7-node".into()));
     }
     parts.end();
     f.w.down(f.name);
@@ -253,7 +251,7 @@ fn hosts_and_engines_are_upgraded_in_every_way() {
 /// `up` and `doctor` say that the kernel's default limit leaves little room for containers.
 fn little_room(f: &Fleet) {
     if fs::read_to_string("/proc/sys/kernel/keys/maxkeys").unwrap().trim() != "200" {
-        return skipped("little room", "this host has raised kernel.keys.maxkeys");
+        skip(Skip::Other("this host has raised kernel.keys.maxkeys".into()));
     }
     let one = f.w.file("one", "name: fl-room\nimage: incus-node\nnodes: 1\nmachine: {backend: namespace}\n");
     for said in [f.w.stead(&["up", &one]).stderr, f.w.stead(&["doctor"]).stdout] {

@@ -14,18 +14,13 @@ use std::{
     process::{Child, Command, Stdio},
 };
 use stead_incus::types::{Config, Devices};
-use stead_testkit::{
-    host::{lacks_programs, lacks_time},
-    parts::Parts,
-};
+use stead_testkit::{parts::Parts, stead_test};
 
 const MAPS: &str = "user.stead.sysctl.vm.max_map_count";
 
-#[test]
+#[stead_test(engine)]
 fn instances_have_the_kernel_that_they_need() {
-    let Some(f) = Fleet::up("instances_have_the_kernel_that_they_need", "fl-sysctl", "incus-node", 95) else {
-        return;
-    };
+    let f = Fleet::up("fl-sysctl", "incus-node", 95);
     f.create("c1", "node1", &[]);
     let mut parts = Parts::new();
     parts.run("a kernel of the host", || of_the_host(&f));
@@ -157,16 +152,10 @@ fn of_their_own(f: &Fleet) {
 }
 
 /// A node with a kernel of its own gets a parameter and a module through its agent, and has both again after a boot.
-#[test]
+#[stead_test(vm, programs("qemu-system-x86_64"), long)]
 fn a_node_in_qemu_keeps_what_instances_need() {
-    let (test, name) = ("a_node_in_qemu_keeps_what_instances_need", "fl-kernel");
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["incus-node"]) else { return };
-    if lacks_programs(test, &["qemu-system-x86_64"]) {
-        return;
-    }
+    let name = "fl-kernel";
+    let w = World::new(&["incus-node"]);
     let machine = "{backend: qemu, cpus: 1, memory: 1GiB, disks: [{name: data, size: 2GiB, role: data}]}";
     w.ok(&["up", &w.file(name, &format!("name: {name}\nimage: incus-node\nnodes: 1\nmachine: {machine}\n"))]);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -23,7 +23,7 @@ use stead_incus::{
     },
     types::{Config, Devices, Instance},
 };
-use stead_testkit::wait::SOON;
+use stead_testkit::{stead_test, wait::SOON};
 
 /// What is done to a cluster, besides what [`Fleet`] does.
 trait Harm {
@@ -67,9 +67,9 @@ impl Harm for Fleet {
     }
 }
 
-#[test]
+#[stead_test(engine, extended)]
 fn no_instance_of_incus_6_is_harmed() {
-    let Some(f) = Fleet::up("no_instance_of_incus_6_is_harmed", "fl-safe", "incus-node", 96) else { return };
+    let f = Fleet::up("fl-safe", "incus-node", 96);
     sizes(&f);
     remains_itself(&f);
     ephemeral(&f);
@@ -81,18 +81,17 @@ fn no_instance_of_incus_6_is_harmed() {
     f.w.down(f.name);
 }
 
-#[test]
+#[stead_test(engine)]
 fn members_of_incus_6_that_died_are_cleaned_up_after_and_named() {
-    let test = "members_of_incus_6_that_died_are_cleaned_up_after_and_named";
-    let Some(f) = Fleet::up(test, "fl-gone", "incus-node", 94) else { return };
+    let f = Fleet::up("fl-gone", "incus-node", 94);
     copy_cut_short(&f);
     offline(&f);
     f.w.down(f.name);
 }
 
-#[test]
+#[stead_test(engine, extended)]
 fn no_instance_of_lxd_5_is_harmed() {
-    let Some(f) = Fleet::up("no_instance_of_lxd_5_is_harmed", "fl-slxd", "lxd-node", 95) else { return };
+    let f = Fleet::up("fl-slxd", "lxd-node", 95);
     ephemeral(&f);
     preflight(&f);
     moved_back_and_owed(&f);

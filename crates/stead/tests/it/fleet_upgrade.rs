@@ -4,7 +4,7 @@
 use crate::{
     common::{
         Said, eventually,
-        faults::{Random, killed, often},
+        faults::{Random, killed},
     },
     engine,
     fleet::{Fleet, PROJECT, trusted},
@@ -21,8 +21,9 @@ use std::{
 };
 use stead_incus::requests::{exec::Command, instances::StateAction};
 use stead_testkit::{
-    host::has_time,
+    needs::{is_long_run, repetitions},
     parts::Parts,
+    stead_test,
     wait::{SOON, within},
 };
 
@@ -76,13 +77,9 @@ impl Fleet {
     }
 }
 
-/// Why members are not lost for good here.
-const RECOVERED: &str = "`make faults` runs it: two members are lost for good, and made anew";
-
-#[test]
+#[stead_test(engine, extended)]
 fn a_cluster_of_incus_6_is_upgraded_while_it_works() {
-    let test = "a_cluster_of_incus_6_is_upgraded_while_it_works";
-    let Some(f) = Fleet::with_disks(test, "fl-up", "incus-node", 93, DISKS) else { return };
+    let f = Fleet::with_disks("fl-up", "incus-node", 93, DISKS);
     let mut parts = Parts::new();
     parts.run("well", || well(&f));
     parts.run("there and back", || there_and_back(&f));
@@ -91,27 +88,22 @@ fn a_cluster_of_incus_6_is_upgraded_while_it_works() {
     parts.run("upgrade", || upgraded(&f));
     parts.run("another version", || fleet_versions::another_version(&f));
     parts.run("trusted by it", || trusted(&f, &["incus", "config", "trust", "add"]));
-    if has_time() {
+    if is_long_run() {
         parts.run("recovered", || fleet_versions::recovered(&f, "incus", "node1", "next"));
-    } else {
-        parts.skip("recovered", RECOVERED);
     }
     parts.run("lost members", || lost_members(&f));
     parts.end();
     f.w.down(f.name);
 }
 
-#[test]
+#[stead_test(engine, extended)]
 fn a_member_of_lxd_5_is_evacuated_and_restored() {
-    let test = "a_member_of_lxd_5_is_evacuated_and_restored";
-    let Some(f) = Fleet::with_disks(test, "fl-uplxd", "lxd-node", 92, DISKS) else { return };
+    let f = Fleet::with_disks("fl-uplxd", "lxd-node", 92, DISKS);
     let mut parts = Parts::new();
     parts.run("well", || well(&f));
     parts.run("there and back", || there_and_back(&f));
-    if has_time() {
+    if is_long_run() {
         parts.run("recovered", || fleet_versions::recovered(&f, "lxc", "node2", f.name));
-    } else {
-        parts.skip("recovered", RECOVERED);
     }
     parts.end();
     f.w.down(f.name);
@@ -180,7 +172,7 @@ fn killed_evacuations(f: &Fleet) {
     }
     let mut random = Random::new();
     let (mut landed, mut latest_ms) = (0, 3000);
-    for verb in ["evacuate", "restore"].into_iter().cycle().take(2 * often(3, 20) as usize) {
+    for verb in ["evacuate", "restore"].into_iter().cycle().take(2 * repetitions(3, 20) as usize) {
         let run = ["fleet", verb, "node2", "--cluster", f.name];
         landed += u32::from(killed(&f.w, &run, Duration::from_millis(300 + random.below(latest_ms))));
         // Ever sooner until one lands: on an idle machine a run is short.

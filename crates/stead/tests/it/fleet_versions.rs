@@ -16,8 +16,10 @@ use std::{
 };
 use stead_incus::{requests::projects, types::Config};
 use stead_testkit::{
-    host::{has_time, lacks_time, skipped},
+    needs::is_long_run,
     parts::Parts,
+    skip::require_images,
+    stead_test,
     wait::{SOON, within},
 };
 
@@ -55,9 +57,7 @@ fn versions(f: &Fleet) -> Vec<String> {
 
 /// All members get Incus 7, and all instances are there and run that ran.
 pub fn another_version(f: &Fleet) {
-    if f.w.stead(&["image", "show", NEXT]).code != 0 {
-        return skipped("another version", &format!("image {NEXT} is not built: run `make images`"));
-    }
+    require_images(&[NEXT]);
     f.create("web", "node2", &[]);
     f.create("db", "node3", &[]);
     // One that does not run.
@@ -86,7 +86,7 @@ pub fn another_version(f: &Fleet) {
     let ends: Vec<u64> =
         NODES.map(|node| manifest["members"][node]["position"]["entry"].as_u64().unwrap()).into();
     assert!(ends.iter().max().unwrap() - ends.iter().min().unwrap() < 100, "{ends:?}");
-    if has_time() {
+    if is_long_run() {
         restored(f, &folder);
         assert_eq!(f.w.stead(&["up", &next]).code, 0, "the cluster is what its file says");
     }
@@ -210,13 +210,9 @@ pub fn recovered(f: &Fleet, client: &str, left: &str, file: &str) {
 
 /// An instance in a pool whose driver Stead does not know is never deleted: the engine is asked to move it, and no member
 /// is removed when it refuses. The database has enough entries for a snapshot. In `make faults`.
-#[test]
+#[stead_test(engine, long)]
 fn recovery_keeps_an_instance_that_may_be_on_shared_storage() {
-    let test = "recovery_keeps_an_instance_that_may_be_on_shared_storage";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(f) = Fleet::with_disks(test, "fl-shared", "incus-node", 83, DISKS) else { return };
+    let f = Fleet::with_disks("fl-shared", "incus-node", 83, DISKS);
     f.create("kept", "node2", &[]);
     let sql = |query: &str| {
         let command = ["exec", f.name, "node1", "--", "incus", "admin", "sql", "global", query];
@@ -244,17 +240,13 @@ fn recovery_keeps_an_instance_that_may_be_on_shared_storage() {
 }
 
 /// Killed at any moment, an upgrade of the engine is gone on with. In `make faults`.
-#[test]
+#[stead_test(engine, long)]
 fn a_killed_upgrade_of_the_engine_is_gone_on_with() {
-    let test = "a_killed_upgrade_of_the_engine_is_gone_on_with";
-    if lacks_time(test) {
-        return;
-    }
     let mut random = Random::new();
     let mut parts = Parts::new();
     for step in 1..=4 {
         parts.run(&format!("in step {step}"), || {
-            let Some(f) = Fleet::with_disks(test, "fl-kver", "incus-node", 91, DISKS) else { return };
+            let f = Fleet::with_disks("fl-kver", "incus-node", 91, DISKS);
             f.create("web", "node2", &[]);
             f.create("db", "node3", &[]);
             f.create("c9", "node1", &[]);
@@ -280,13 +272,9 @@ fn a_killed_upgrade_of_the_engine_is_gone_on_with() {
 }
 
 /// One member has the new version, and waits for the others. Meanwhile the cluster's lock cannot be written. In `make faults`.
-#[test]
+#[stead_test(engine, long)]
 fn an_upgrade_by_accident_is_completed() {
-    let test = "an_upgrade_by_accident_is_completed";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(f) = Fleet::with_disks(test, "fl-oops", "incus-node", 84, DISKS) else { return };
+    let f = Fleet::with_disks("fl-oops", "incus-node", 84, DISKS);
     download(&f, "node2");
     f.w.exec(f.name, "node2", &["sh", "-c", &format!("{UNPACK} && {INSTALL} && kill -KILL {DAEMON}")]);
     within(Duration::from_secs(300), "node2 has noted its version", || {
@@ -304,13 +292,9 @@ fn an_upgrade_by_accident_is_completed() {
 
 /// A member that never gets the new version blocks the others until they are told to go on without it. In `make
 /// faults`.
-#[test]
+#[stead_test(engine, long)]
 fn a_member_that_never_comes_back_is_left_behind() {
-    let test = "a_member_that_never_comes_back_is_left_behind";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(f) = Fleet::with_disks(test, "fl-left", "incus-node", 90, DISKS) else { return };
+    let f = Fleet::with_disks("fl-left", "incus-node", 90, DISKS);
     f.create("web", "node2", &[]);
     let run = ["upgrade-engine", "--image", NEXT];
     let progress = f.w.state.join("fleet").join(format!("{}.cluster.version", f.name));

@@ -16,8 +16,10 @@ use std::{
     process::Command,
 };
 use stead_testkit::{
-    host::{lacks_programs, run, skipped},
+    host::run,
     initrd,
+    skip::{Skip, require_programs, skip},
+    stead_test,
     wait::{EMULATED, SOON, within},
 };
 
@@ -30,18 +32,15 @@ const PROMISES: [(&str, &str); 2] = [
 ];
 
 /// A world where kernels can be configured: the source is there, or the mirror answers.
-fn prepared(test: &str) -> Option<World> {
-    let w = World::new(test, &[])?;
-    if lacks_programs(test, TOOLS) {
-        return None;
-    }
+fn prepared() -> World {
+    let w = World::new(&[]);
+    require_programs(TOOLS);
     let said = config(&w, &["minimal"], &[]);
     if said.stderr.contains("mirror cannot be reached") {
-        skipped(test, said.stderr.trim());
-        return None;
+        skip(Skip::Unreachable("the Debian mirror".into()));
     }
     assert_eq!(said.code, 0, "{said:?}");
-    Some(w)
+    w
 }
 
 fn config(w: &World, parts: &[&str], more: &[&str]) -> Said {
@@ -49,9 +48,9 @@ fn config(w: &World, parts: &[&str], more: &[&str]) -> Said {
 }
 
 /// `stead kernel config` fails when one option of the parts is not taken over.
-#[test]
+#[stead_test(host)]
 fn configurations_keep_what_they_promise() {
-    let Some(w) = prepared("configurations_keep_what_they_promise") else { return };
+    let w = prepared();
     for (name, purposes) in PROMISES {
         let whole = config(&w, &[name], &[]);
         assert_eq!(whole.code, 0, "{}", whole.stderr);
@@ -72,9 +71,9 @@ fn configurations_keep_what_they_promise() {
     assert_eq!(config(&w, &[&w.file("part", &part)], &[]).stdout, whole);
 }
 
-#[test]
+#[stead_test(host)]
 fn a_configuration_is_edited_down_to_what_was_changed() {
-    let Some(w) = prepared("a_configuration_is_edited_down_to_what_was_changed") else { return };
+    let w = prepared();
     let editor = w.file("editor", "#!/bin/sh\nsed -i 's/^.*CONFIG_DUMMY[ =].*$/CONFIG_DUMMY=y/; s/^CONFIG_IPV6=y/# CONFIG_IPV6 is not set/' \"$1\"\n");
     fs::set_permissions(&editor, fs::Permissions::from_mode(0o755)).unwrap();
     let file = w.state.join("mine.config");
@@ -93,23 +92,17 @@ fn a_configuration_is_edited_down_to_what_was_changed() {
 }
 
 /// A world with the image `base-minimal`, and that image's kernel.
-fn with_kernel(test: &str) -> Option<(World, String)> {
-    let w = World::new(test, &[])?;
-    let Ok(shown) =
-        serde_json::from_str::<Value>(&w.stead(&["image", "show", "base-minimal", "--json"]).stdout)
-    else {
-        skipped(test, "`make kernel` builds its image and runs it");
-        return None;
-    };
+fn with_kernel() -> (World, String) {
+    require_programs(&["qemu-system-x86_64", "passt", "busybox"]);
+    let w = World::new(&["base-minimal"]);
+    let shown: Value = serde_json::from_str(&w.ok(&["image", "show", "base-minimal", "--json"])).unwrap();
     let kernel = shown["paths"]["vmlinux"].as_str().expect("a kernel").to_owned();
-    (!lacks_programs(test, &["qemu-system-x86_64", "passt", "busybox"])).then_some((w, kernel))
+    (w, kernel)
 }
 
-#[test]
+#[stead_test(vm, long)]
 fn machines_of_an_ordinary_user_boot_a_kernel_and_a_disk() {
-    let Some((w, kernel)) = with_kernel("machines_of_an_ordinary_user_boot_a_kernel_and_a_disk") else {
-        return;
-    };
+    let (w, kernel) = with_kernel();
     initrd::of_script(&w.state, "echo \"root is $(grep -o '^/dev/root / ext4' /proc/mounts)\"; poweroff -f");
     let [tree, disk, program] = ["initrd-tree", "root.img", "stead"].map(|name| w.state.join(name));
     run("mkfs.ext4", &["-q", "-d", tree.to_str().unwrap(), disk.to_str().unwrap(), "32M"]);
@@ -133,9 +126,9 @@ fn machines_of_an_ordinary_user_boot_a_kernel_and_a_disk() {
 }
 
 /// This guest sends nothing by itself, from which a new passt could learn where it is.
-#[test]
+#[stead_test(vm, long)]
 fn machines_are_reached_again_after_passt_was_killed() {
-    let Some((w, kernel)) = with_kernel("machines_are_reached_again_after_passt_was_killed") else { return };
+    let (w, kernel) = with_kernel();
     let script = "echo 1 >/proc/sys/net/ipv6/conf/eth0/disable_ipv6; ip link set eth0 up; ip address add 10.0.2.15/24 dev eth0
         ip route add default via 10.0.2.2; arping -f -I eth0 10.0.2.2; exec nc -ll -p 7 -e head -n 1";
     let initrd = initrd::of_script(&w.state, script);
@@ -156,9 +149,9 @@ fn machines_are_reached_again_after_passt_was_killed() {
     within(EMULATED, "it answers again", answers);
 }
 
-#[test]
+#[stead_test(vm, long)]
 fn machines_run_on_a_kernel_of_ours() {
-    let Some((w, _)) = with_kernel("machines_run_on_a_kernel_of_ours") else { return };
+    let (w, _) = with_kernel();
     let release = w.ok(&["machine", "run", "base-minimal", "--", "uname", "-r"]);
     assert!(release.trim().ends_with("-stead"), "{release}");
     let file = "name: t-kernel\nimage: base-minimal\nnodes: 1\nmachine: {backend: qemu, cpus: 1, memory: 512MiB, persistent_root: true, disks: [{name: data, size: 256MiB, role: data}]}\n";

@@ -2,7 +2,7 @@
 
 use crate::common::{
     World, eventually,
-    faults::{Random, killed, often},
+    faults::{Random, killed},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
@@ -11,6 +11,7 @@ use std::{
     process::{Child, Stdio},
     time::{Duration, Instant},
 };
+use stead_testkit::{needs::repetitions, stead_test};
 
 fn rounds(w: &World, cluster: &str, file: &str, kills: u32, well: impl Fn(&World)) {
     let mut random = Random::new();
@@ -99,10 +100,10 @@ fn child_with(parent: &mut Child, words: &str) -> Option<Pid> {
 
 /// Supervisors outlive their command from when they hold their lock. One that is only starting must not: it would come
 /// to its lock after the next command found it free.
-#[test]
+#[stead_test(host)]
 fn what_a_killed_command_was_starting_dies_with_it() {
     const ROUNDS: u32 = 24;
-    let Some(w) = World::new("what_a_killed_command_was_starting_dies_with_it", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let file = w.file("t-late", "name: t-late\nimage: base\nnodes: 2\nmachine: {backend: namespace}\n");
     let (mut seen, mut caught) = (0, 0);
     for round in 0..ROUNDS {
@@ -148,49 +149,47 @@ fn what_a_killed_command_was_starting_dies_with_it() {
     );
 }
 
-#[test]
+#[stead_test(host, extended)]
 fn base_cluster_survives_kills() {
-    let Some(w) = World::new("base_cluster_survives_kills", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let file = w.file("t-kill", "name: t-kill\nimage: base\nnodes: 2\nmachine: {backend: namespace}\n");
-    rounds(&w, "t-kill", &file, often(30, 100), |w| both(w, "t-kill", "/phase", "running"));
+    rounds(&w, "t-kill", &file, repetitions(30, 100), |w| both(w, "t-kill", "/phase", "running"));
 }
 
-#[test]
+#[stead_test(host, extended)]
 fn lab_with_faults_survives_kills() {
-    let Some(w) = World::new("lab_with_faults_survives_kills", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let text = "name: t-killl\nimage: base\nnodes: {node: 2, router: 2}\nmachine: {backend: namespace}\n\
                 networks: [{name: lan}, {name: inside, nodes: [node, router1]}]\nlinks: [{between: [router1, router2], name: far}]\n\
                 addresses: ['10.32.{net}.{index}/24']\n\
                 faults: [{link: far, delay: 30ms}, {link: 'router1:inside', rate: 10mbit, for: 1s, every: 2s}]\n";
-    rounds(&w, "t-killl", &w.file("t-killl", text), often(10, 100), |w| {
+    rounds(&w, "t-killl", &w.file("t-killl", text), repetitions(10, 100), |w| {
         let said = w.ok(&["net", "trace", "t-killl", "node2", "router2:far", "--json", "--wait", "5s"]);
         let ways: serde_json::Value = serde_json::from_str(&said).unwrap();
         assert!(ways[0]["took_us"].as_u64() >= Some(30_000), "{said}");
     });
 }
 
-#[test]
+#[stead_test(engine, extended)]
 fn incus_cluster_survives_kills() {
-    let Some(w) = World::new("incus_cluster_survives_kills", &["incus-node"]) else { return };
+    let w = World::new(&["incus-node"]);
     let file =
         w.file("t-killi", "name: t-killi\nimage: incus-node\nnodes: 2\nmachine: {backend: namespace}\n");
-    rounds(&w, "t-killi", &file, often(8, 100), |w| online(w, "t-killi"));
+    rounds(&w, "t-killi", &file, repetitions(8, 100), |w| online(w, "t-killi"));
 }
 
 /// The engine goes on with a removal after the command that asked for it was killed, so the next `up` meets it at any
 /// stage: not begun, evacuating, leaving the database, resetting itself, gone.
-#[test]
+#[stead_test(engine, extended)]
 fn a_removal_cut_short_at_any_moment_is_taken_back() {
-    let Some(w) = World::new("a_removal_cut_short_at_any_moment_is_taken_back", &["incus-node"]) else {
-        return;
-    };
+    let w = World::new(&["incus-node"]);
     let file =
         w.file("t-killr", "name: t-killr\nimage: incus-node\nnodes: 2\nmachine: {backend: namespace}\n");
     w.ok(&["up", &file]);
     let began = Instant::now();
     w.ok(&["scale", "t-killr", "1"]);
     let mut takes = began.elapsed();
-    let moments = often(10, 50);
+    let moments = repetitions(10, 50);
     let mut landed = 0;
     for moment in 0..moments {
         w.ok(&["up", &file]);

@@ -13,7 +13,8 @@ use std::{
     time::Duration,
 };
 use stead_testkit::{
-    host::{lacks_programs, lacks_time, run},
+    host::run,
+    stead_test,
     wait::{EMULATED, SOON, within},
 };
 
@@ -48,8 +49,8 @@ fn ways(w: &World, lab: &str, from: &str, to: &str) -> BTreeSet<String> {
 type Ways<'a> = (&'a str, &'a str, &'a [&'a str]);
 
 /// Brings up examples, one after the other, and follows packets.
-fn packets_go(test: &str, labs: &[(&str, &[Ways<'_>])]) {
-    let Some(w) = World::new(test, &["base"]) else { return };
+fn packets_go(labs: &[(&str, &[Ways<'_>])]) {
+    let w = World::new(&["base"]);
     for (name, wanted) in labs {
         let (lab, text) = example(name);
         w.ok(&["up", &w.file(&lab, &text)]);
@@ -63,57 +64,51 @@ fn packets_go(test: &str, labs: &[(&str, &[Ways<'_>])]) {
     }
 }
 
-#[test]
+#[stead_test(host)]
 fn equal_ways_share_connections() {
-    packets_go(
-        "equal_ways_share_connections",
-        &[
-            ("xnet", &[("node1", "tester1", &["router1", "router2"])]),
-            ("diamond", &[("node1", "tester1", &["router1 router3 router2", "router1 router4 router2"])]),
-            (
-                "x-diamond",
-                &[(
-                    "node1",
-                    "tester1",
-                    &[
-                        "router1 router3 router5 router2",
-                        "router1 router3 router6 router2",
-                        "router1 router4 router5 router2",
-                        "router1 router4 router6 router2",
-                    ],
-                )],
-            ),
-            ("xcluster", &[("vm-001", "vm-221", &["vm-201", "vm-202"])]),
-        ],
-    );
+    packets_go(&[
+        ("xnet", &[("node1", "tester1", &["router1", "router2"])]),
+        ("diamond", &[("node1", "tester1", &["router1 router3 router2", "router1 router4 router2"])]),
+        (
+            "x-diamond",
+            &[(
+                "node1",
+                "tester1",
+                &[
+                    "router1 router3 router5 router2",
+                    "router1 router3 router6 router2",
+                    "router1 router4 router5 router2",
+                    "router1 router4 router6 router2",
+                ],
+            )],
+        ),
+        ("xcluster", &[("vm-001", "vm-221", &["vm-201", "vm-202"])]),
+    ]);
 }
 
-#[test]
+#[stead_test(host)]
 fn packets_keep_to_their_way() {
-    packets_go(
-        "packets_keep_to_their_way",
-        &[
-            ("backend", &[("node1", "tester1", &["router1"]), ("node1", "node2", &[""])]),
-            ("bridge", &[("node1", "tester1", &[""])]),
-            (
-                "dual-path",
-                &[
-                    ("node1", "tester1:left-out", &["router1 router3"]),
-                    ("node1", "tester1:right-out", &["router2 router4"]),
-                ],
-            ),
-            ("multihop", &[("node1", "tester1", &["router1 router2 router3"])]),
-            ("multilan", &[("node1", "tester1", &["router1"])]),
-            ("zones", &[("alpha1", "gamma1", &["router1"]), ("beta1", "tester1", &["router1"])]),
-            ("evil-tester", &[("node1", "tester1", &["router1"]), ("tester1", "node1", &["evil1"])]),
-        ],
-    );
+    packets_go(&[
+        ("backend", &[("node1", "tester1", &["router1"]), ("node1", "node2", &[""])]),
+        ("bridge", &[("node1", "tester1", &[""])]),
+        (
+            "dual-path",
+            &[
+                ("node1", "tester1:left-out", &["router1 router3"]),
+                ("node1", "tester1:right-out", &["router2 router4"]),
+            ],
+        ),
+        ("multihop", &[("node1", "tester1", &["router1 router2 router3"])]),
+        ("multilan", &[("node1", "tester1", &["router1"])]),
+        ("zones", &[("alpha1", "gamma1", &["router1"]), ("beta1", "tester1", &["router1"])]),
+        ("evil-tester", &[("node1", "tester1", &["router1"]), ("tester1", "node1", &["evil1"])]),
+    ]);
 }
 
 /// In virtual machines, whose kernel makes bonds and tags.
-#[test]
+#[stead_test(vm)]
 fn machines_make_bonds_and_tags() {
-    let Some(w) = World::new("machines_make_bonds_and_tags", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let (lab, text) = example("tagged");
     w.ok(&["up", &w.file(&lab, &text)]);
     // The link of the bond that a packet with a tag takes, if it arrives.
@@ -133,9 +128,9 @@ fn machines_make_bonds_and_tags() {
     w.down(&lab);
 }
 
-#[test]
+#[stead_test(host)]
 fn links_are_bad_as_long_as_they_shall_be() {
-    let Some(w) = World::new("links_are_bad_as_long_as_they_shall_be", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let text = "name: t-faults\nimage: base\nnodes: 2\nnetworks: [{name: lan}, {name: ether}]\n\
                 addresses: ['10.31.{net}.{index}/24']\nfaults: [{link: 'node1:ether', delay: 40ms}]\n\
                 machine: {backend: namespace}\n";
@@ -186,13 +181,9 @@ fn links_are_bad_as_long_as_they_shall_be() {
     w.down("t-faults");
 }
 
-#[test]
+#[stead_test(host, programs("tcpdump"))]
 fn a_timeline_is_seen_on_the_page_and_in_captures() {
-    let test = "a_timeline_is_seen_on_the_page_and_in_captures";
-    let Some(w) = World::new(test, &["base"]) else { return };
-    if lacks_programs(test, &["tcpdump"]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     let (own, text) = example("multihop");
     let lab = "t-times";
     let text =
@@ -244,13 +235,9 @@ impl Drop for Ends {
 }
 
 /// The recipe of docs/labs.md: routers with another image than the rest, whose routes follow a fault.
-#[test]
+#[stead_test(host, long)]
 fn routers_with_frr_find_another_way() {
-    let test = "routers_with_frr_find_another_way";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["base"]) else { return };
+    let w = World::new(&["base"]);
     let recipes = include_str!("../../../../docs/labs.md")
         .split("```yaml\n")
         .filter_map(|block| block.split("```").next());
@@ -271,10 +258,9 @@ fn routers_with_frr_find_another_way() {
     w.ok(&["image", "rm", "test-frr"]);
 }
 
-#[test]
+#[stead_test(host)]
 fn routers_are_switched_off_and_on_in_two_labs_with_equal_addresses() {
-    let test = "routers_are_switched_off_and_on_in_two_labs_with_equal_addresses";
-    let Some(w) = World::new(test, &["base"]) else { return };
+    let w = World::new(&["base"]);
     let (lab, text) = example("multihop");
     for name in ["t-power", "t-beside"] {
         w.ok(&["up", &w.file(name, &text.replacen(&lab, name, 1))]);
@@ -316,9 +302,9 @@ fn routers_are_switched_off_and_on_in_two_labs_with_equal_addresses() {
     w.down("t-beside");
 }
 
-#[test]
+#[stead_test(host)]
 fn clusters_are_kept_and_reached_as_a_whole() {
-    let Some(w) = World::new("clusters_are_kept_and_reached_as_a_whole", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let text = "name: t-held\nimage: base\nnodes: 2\nmachine:\n  backend: namespace\n  persistent_root: true\n  \
                 disks: [{name: data, size: 128MiB, role: data}]\n";
     w.ok(&["up", &w.file("t-held", text)]);
@@ -361,7 +347,7 @@ fn clusters_are_kept_and_reached_as_a_whole() {
     assert!(again.code == 2 && again.stderr.contains("t-held"), "{}", again.stderr);
     w.down("t-held");
     // A host without any image.
-    let other = World::new("clusters_are_kept_and_reached_as_a_whole", &[]).unwrap();
+    let other = World::new(&[]);
     fs::remove_file(other.state.join("images")).unwrap();
     other.ok(&["up", "--from", parcel]);
     assert_eq!(other.exec("t-held", "node1", &["cat", "/root/word"]), "kept\n");

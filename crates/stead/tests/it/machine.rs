@@ -11,22 +11,22 @@ use std::{
     process::{Child, ChildStdout, Command, Stdio},
 };
 use stead_testkit::{
-    host::{lacks_programs, traces_of},
+    host::traces_of,
     initrd,
+    skip::require_programs,
+    stead_test,
     wait::{EMULATED, within},
 };
 
 const PROGRAMS: &[&str] = &["qemu-system-x86_64", "passt", "busybox"];
 
 /// A world, and the kernel of its image `base`.
-pub fn prepared(test: &str) -> Option<(World, String)> {
-    let w = World::new(test, &["base"])?;
-    if lacks_programs(test, PROGRAMS) {
-        return None;
-    }
+pub fn prepared() -> (World, String) {
+    let w = World::new(&["base"]);
+    require_programs(PROGRAMS);
     let shown: Value = serde_json::from_str(&w.ok(&["image", "show", "base", "--json"])).unwrap();
     let kernel = shown["paths"]["vmlinux"].as_str().expect("a kernel").to_owned();
-    Some((w, kernel))
+    (w, kernel)
 }
 
 /// `stead`, with its temporary files in the world.
@@ -65,9 +65,9 @@ pub fn nothing_left(w: &World) {
     assert_eq!(places, 0, "a machine's directory is left");
 }
 
-#[test]
+#[stead_test(vm)]
 fn a_kernels_end_is_the_commands() {
-    let Some((w, kernel)) = prepared("a_kernels_end_is_the_commands") else { return };
+    let (w, kernel) = prepared();
     let disk = w.state.join("disk.img");
     fs::write(&disk, [b"on the disk\n".as_slice(), &vec![0; 1 << 20]].concat()).unwrap();
     let disk = disk.to_str().unwrap();
@@ -131,9 +131,9 @@ impl Typed {
     }
 }
 
-#[test]
+#[stead_test(vm)]
 fn an_image_runs_at_the_terminal_with_a_way_out_and_in() {
-    let Some((w, _)) = prepared("an_image_runs_at_the_terminal_with_a_way_out_and_in") else { return };
+    let (w, _) = prepared();
     let free = || TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
     let port = free();
     let mut machine = Typed::start(&w, &["base", "--name", "alone", "--publish", &format!("{port}:7")]);
@@ -166,9 +166,9 @@ fn an_image_runs_at_the_terminal_with_a_way_out_and_in() {
     nothing_left(&w);
 }
 
-#[test]
+#[stead_test(vm)]
 fn a_machine_dies_with_its_command() {
-    let Some((w, kernel)) = prepared("a_machine_dies_with_its_command") else { return };
+    let (w, kernel) = prepared();
     let initrd = initrd::of_script(&w.state, "echo up; exec sleep 1000");
     for signals in [&[Signal::KILL][..], &[Signal::INT, Signal::INT], &[Signal::QUIT]] {
         let mut machine =
@@ -196,9 +196,9 @@ fn a_machine_dies_with_its_command() {
     }
 }
 
-#[test]
+#[stead_test(vm)]
 fn what_would_run_is_shown() {
-    let Some((w, kernel)) = prepared("what_would_run_is_shown") else { return };
+    let (w, kernel) = prepared();
     let file = w.file(
         "one",
         &format!(
@@ -218,9 +218,9 @@ fn what_would_run_is_shown() {
     assert!(qemu.windows(2).any(|words| words[0] == "-smp" && words[1] == "2"), "{qemu:?}");
 }
 
-#[test]
+#[stead_test(vm)]
 fn firecracker_is_shown_what_it_would_be_told() {
-    let Some((w, kernel)) = prepared("firecracker_is_shown_what_it_would_be_told") else { return };
+    let (w, kernel) = prepared();
     fs::write(w.state.join("a.img"), [0; 4096]).unwrap();
     let dry = |yaml: &str, flags: &[&str]| {
         let file =
@@ -258,9 +258,9 @@ fn firecracker_is_shown_what_it_would_be_told() {
     assert!(!shown.stdout.contains("geheim"));
 }
 
-#[test]
+#[stead_test(vm)]
 fn a_machine_has_metadata_and_limits() {
-    let Some((w, _)) = prepared("a_machine_has_metadata_and_limits") else { return };
+    let (w, _) = prepared();
     let metadata = w.file("metadata", "{\"a\": [1]}");
     let disk = w.state.join("a.img");
     fs::write(&disk, vec![b'x'; 4 << 20]).unwrap();
@@ -294,9 +294,9 @@ pub fn phase(w: &World, name: &str) -> String {
     machine.map_or("none".to_owned(), |machine| machine["phase"].as_str().unwrap().to_owned())
 }
 
-#[test]
+#[stead_test(vm)]
 fn a_machine_in_the_background_keeps_its_changes() {
-    let Some((w, kernel)) = prepared("a_machine_in_the_background_keeps_its_changes") else { return };
+    let (w, kernel) = prepared();
     assert_eq!(w.ok(&["machine", "run", "-d", "base", "--name", "kept"]), "kept\n");
     let exec = |command: &str| w.stead(&["machine", "exec", "-T", "kept", "--", "sh", "-c", command]);
     assert_eq!(exec("echo one >/root/file; hostname; exit 7").code, 7);
@@ -347,9 +347,9 @@ fn a_machine_in_the_background_keeps_its_changes() {
     nothing_left(&w);
 }
 
-#[test]
+#[stead_test(vm)]
 fn forks_have_a_copy_of_the_disk() {
-    let Some((w, kernel)) = prepared("forks_have_a_copy_of_the_disk") else { return };
+    let (w, kernel) = prepared();
     w.ok(&["machine", "run", "-d", "base", "--name", "web"]);
     let exec = |name: &str, command: &str| w.ok(&["machine", "exec", "-T", name, "--", "sh", "-c", command]);
     exec("web", "echo ours >/root/file; echo 0123456789abcdef0123456789abcdef >/etc/machine-id");
@@ -383,13 +383,9 @@ fn forks_have_a_copy_of_the_disk() {
     nothing_left(&w);
 }
 
-#[test]
+#[stead_test(vm, programs("ssh", "ssh-keygen", "mmdebstrap"))]
 fn ssh_reaches_a_machine_without_a_server() {
-    const TEST: &str = "ssh_reaches_a_machine_without_a_server";
-    let Some((w, _)) = prepared(TEST) else { return };
-    if lacks_programs(TEST, &["ssh", "ssh-keygen", "mmdebstrap"]) {
-        return;
-    }
+    let (w, _) = prepared();
     let recipe = w.file(
         "image",
         "name: test-ssh\nbase:\n  debian:\n    suite: trixie\n    packages: [e2fsprogs, kmod, mount, openssh-server]\n\
@@ -432,9 +428,9 @@ container:
   working_directory: /srv/new
 ";
 
-#[test]
+#[stead_test(vm)]
 fn a_container_image_runs_with_a_kernel_of_its_own() {
-    let Some((w, _)) = prepared("a_container_image_runs_with_a_kernel_of_its_own") else { return };
+    let (w, _) = prepared();
     w.ok(&["image", "build", &w.file("container", CONTAINER)]);
     let shown: Value = serde_json::from_str(&w.ok(&["image", "show", "test-container", "--json"])).unwrap();
     let archive = w.state.join("container.tar");
@@ -470,9 +466,9 @@ fn a_container_image_runs_with_a_kernel_of_its_own() {
     nothing_left(&w);
 }
 
-#[test]
+#[stead_test(vm)]
 fn a_program_ends_with_its_command() {
-    let Some((w, _)) = prepared("a_program_ends_with_its_command") else { return };
+    let (w, _) = prepared();
     let mut command = command(&w, &["machine", "run", "base", "--", "sh", "-c", "echo up; exec sleep 1000"]);
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut up = [0; 3];
@@ -491,9 +487,9 @@ fn a_program_ends_with_its_command() {
     );
 }
 
-#[test]
+#[stead_test(vm)]
 fn what_machines_were_made_from_stays_in_the_store() {
-    let Some((w, _)) = prepared("what_machines_were_made_from_stays_in_the_store") else { return };
+    let (w, _) = prepared();
     own_store(&w);
     w.ok(&["machine", "run", "-d", "base", "--name", "old"]);
     w.ok(&["machine", "stop", "old"]);

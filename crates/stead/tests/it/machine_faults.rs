@@ -1,7 +1,7 @@
 //! What fails around a machine in QEMU ends in a state with a reason, and what can come back does.
 
 use crate::{
-    common::{World, faults::often, said},
+    common::{World, said},
     machine::{command, nothing_left, own_store, phase, prepared},
     machine_here::{lives, state},
 };
@@ -19,9 +19,10 @@ use std::{
     process::{Child, Command},
 };
 use stead_testkit::{
-    host::{run, skipped},
+    host::run,
     initrd,
     parts::Parts,
+    stead_test,
     wait::{EMULATED, answer, within},
 };
 
@@ -65,9 +66,9 @@ impl Drop for Small {
     }
 }
 
-#[test]
+#[stead_test(vm)]
 fn a_machine_outlives_what_fails_around_it() {
-    let Some((w, _)) = prepared("a_machine_outlives_what_fails_around_it") else { return };
+    let (w, _) = prepared();
     own_store(&w);
     let small = Small::at(w.state.join("small"));
     let disk = small.0.join("disk.img");
@@ -204,9 +205,9 @@ impl Drop for Seat {
     }
 }
 
-#[test]
+#[stead_test(vm)]
 fn a_terminal_is_raw_until_the_machine_ends() {
-    let Some((w, kernel)) = prepared("a_terminal_is_raw_until_the_machine_ends") else { return };
+    let (w, kernel) = prepared();
     let initrd = initrd::of_script(&w.state, "echo it asks; read what; $what");
     let args = [&kernel, "--initrd", initrd.to_str().unwrap(), "--cmdline", "quiet", "--grace", "1000"];
     let mut seat = Seat::run(&w, &args);
@@ -227,10 +228,9 @@ fn a_terminal_is_raw_until_the_machine_ends() {
 }
 
 /// QEMU and passt have both waited for the other one to read, for ever.
-#[test]
+#[stead_test(vm)]
 fn data_pass_passt_in_both_directions_at_once() {
-    let test = "data_pass_passt_in_both_directions_at_once";
-    let Some((w, _)) = prepared(test) else { return };
+    let (w, _) = prepared();
     // A host of its own, whose only address is the echo's.
     let host = "ip link set lo up; ip link add d0 type veth peer name d1; ip address add 192.0.2.2/24 dev d0
         ip link set d0 up; ip link set d1 up; ip route add default via 192.0.2.1
@@ -245,11 +245,8 @@ fn data_pass_passt_in_both_directions_at_once() {
     assert_eq!((done.code, done.stdout.as_str()), (0, "16777216\n"), "{done:?}");
 }
 
-#[test]
+#[stead_test(vm, long)]
 fn many_lives_in_qemu_leave_nothing_behind() {
-    let test = "many_lives_in_qemu_leave_nothing_behind";
-    match often(0, 200) {
-        0 => skipped(test, "`make faults` runs it"),
-        many => prepared(test).iter().for_each(|(w, _)| lives(w, &["--fork"], many)),
-    }
+    let (w, _) = prepared();
+    lives(&w, &["--fork"], 200);
 }

@@ -1,7 +1,7 @@
 //! Machines without a cluster on this host's own kernel, and what is left of one after many lives.
 
 use crate::{
-    common::{World, faults::often, said},
+    common::{World, said},
     machine::{CONTAINER, command, phase},
     machine_faults::{GATEWAY_ANSWERS, kill_passt},
 };
@@ -14,13 +14,16 @@ use std::{
     process::Stdio,
 };
 use stead_testkit::{
-    host::{assert_no_traces, lacks_root_or_programs},
+    host::assert_no_traces,
+    needs::repetitions,
+    skip::require_programs,
+    stead_test,
     wait::{eventually, within},
 };
 
-fn prepared(test: &str) -> Option<World> {
-    let w = World::new(test, &["base"])?;
-    (!lacks_root_or_programs(test, &["passt"])).then_some(w)
+fn prepared() -> World {
+    require_programs(&["passt"]);
+    World::new(&["base"])
 }
 
 /// A number in the state of a machine's supervisor.
@@ -29,9 +32,9 @@ pub fn state(w: &World, name: &str, key: &str) -> i64 {
     serde_json::from_str::<Value>(&text).unwrap()[key].as_i64().unwrap_or(0)
 }
 
-#[test]
+#[stead_test(host)]
 fn a_machine_on_this_hosts_kernel_keeps_its_changes() {
-    let Some(w) = prepared("a_machine_on_this_hosts_kernel_keeps_its_changes") else { return };
+    let w = prepared();
     let here = ["machine", "run", "--backend", "namespace"];
     let mut child = command(&w, &[&here[..], &["base", "--", "sh", "-c", "hostname; cat; exit 7"]].concat())
         .stdin(Stdio::piped())
@@ -110,9 +113,9 @@ fn a_machine_on_this_hosts_kernel_keeps_its_changes() {
     }
 }
 
-#[test]
+#[stead_test(host)]
 fn a_container_image_runs_on_this_hosts_kernel() {
-    let Some(w) = prepared("a_container_image_runs_on_this_hosts_kernel") else { return };
+    let w = prepared();
     w.ok(&["image", "build", &w.file("container", CONTAINER)]);
     let shown: Value = serde_json::from_str(&w.ok(&["image", "show", "test-container", "--json"])).unwrap();
     let archive = w.state.join("container.tar");
@@ -147,15 +150,15 @@ fn takes(pid: i64) -> (usize, u64) {
     (fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count(), own)
 }
 
-#[test]
+#[stead_test(host, extended)]
 fn many_lives_leave_nothing_behind() {
-    let Some(w) = prepared("many_lives_leave_nothing_behind") else { return };
-    lives(&w, &["--backend", "namespace"], often(12, 200));
+    let w = prepared();
+    lives(&w, &["--backend", "namespace"], repetitions(12, 200));
 }
 
-#[test]
+#[stead_test(host)]
 fn a_killed_passt_is_replaced() {
-    let Some(w) = prepared("a_killed_passt_is_replaced") else { return };
+    let w = prepared();
     w.ok(&["machine", "run", "-d", "--backend", "namespace", "base", "--name", "out"]);
     kill_passt(&w, "out");
     eventually("the machine has a way out again", || {

@@ -16,8 +16,8 @@ use std::{
 use stead_model::metal::{Choice, Part, Slot};
 use stead_os::gpt::{COPY_BYTES, SECTOR, Table};
 use stead_testkit::{
-    host::{command, lacks_programs, lacks_time, run},
-    wait,
+    host::{command, run},
+    stead_test, wait,
 };
 
 const QEMU: &str = "qemu-system-x86_64";
@@ -116,13 +116,9 @@ fn try_a_broken_image(disk: &File) {
     disk.write_all_at(&choice.to_block(), partition + at).unwrap();
 }
 
-#[test]
+#[stead_test(vm, programs(QEMU, "grub-mkimage"))]
 fn a_disk_boots_and_falls_back_from_a_broken_image() {
-    let test = "a_disk_boots_and_falls_back_from_a_broken_image";
-    let Some(w) = World::new(test, &["base"]) else { return };
-    if lacks_programs(test, &[QEMU, "grub-mkimage"]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     let spec = w.file("node", r#"{"schema":1,"cluster":"c","name":"n1","root":{"disk":"data"}}"#);
     let path = w.state.join("disk.raw");
     let to = path.to_str().unwrap();
@@ -209,13 +205,9 @@ impl Drop for Server {
     }
 }
 
-#[test]
+#[stead_test(vm, programs(QEMU))]
 fn a_machine_gets_image_and_spec_over_the_network() {
-    let test = "a_machine_gets_image_and_spec_over_the_network";
-    let Some(w) = World::new(test, &["base"]) else { return };
-    if lacks_programs(test, &[QEMU]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     let specs = w.state.join("specs");
     fs::create_dir(&specs).unwrap();
     fs::write(specs.join("52-54-00-00-00-01.json"), r#"{"schema":1,"cluster":"c","name":"n1"}"#).unwrap();
@@ -266,16 +258,9 @@ fn a_machine_gets_image_and_spec_over_the_network() {
     assert_eq!(names, ["booting", "loading", "claimed"], "{events:?}");
 }
 
-#[test]
+#[stead_test(vm, programs(QEMU), long)]
 fn state_avoids_reserved_disks_and_a_late_data_disk_is_awaited() {
-    let test = "state_avoids_reserved_disks_and_a_late_data_disk_is_awaited";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["base"]) else { return };
-    if lacks_programs(test, &[QEMU]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     let specs = w.state.join("specs");
     fs::create_dir(&specs).unwrap();
     let spec = r#"{"schema":1,"cluster":"c","name":"n1","system":{"disks":[
@@ -340,9 +325,9 @@ fn state_avoids_reserved_disks_and_a_late_data_disk_is_awaited() {
 
 const RACK: &str = "image: base\nengine: none\nnodes: [{name: one, mac: '52:54:00:00:00:01'}]\n";
 
-#[test]
+#[stead_test(vm)]
 fn a_refused_server_changes_nothing() {
-    let Some(w) = World::new("a_refused_server_changes_nothing", &["base"]) else { return };
+    let w = World::new(&["base"]);
     let rack = |more: &str| w.file("t-refused", &format!("name: t-refused\n{RACK}{more}"));
     let serve =
         |file: &str, more: &[&str]| w.stead(&[&["serve", file, "--listen", "127.0.0.1:0"], more].concat());
@@ -385,13 +370,9 @@ fn a_refused_server_changes_nothing() {
 }
 
 /// The namespace's gateway does not exist. The kernel adds a neighbour entry for it with the first packet to be routed.
-#[test]
+#[stead_test(vm, programs("ip"))]
 fn nodes_are_not_dialled_through_the_default_route() {
-    let test = "nodes_are_not_dialled_through_the_default_route";
-    let Some(w) = World::new(test, &["base"]) else { return };
-    if lacks_programs(test, &["ip"]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     ip("netns add t-route");
     let host = Host("t-route");
     for words in [
@@ -510,16 +491,9 @@ fn stead_within(w: &World, namespace: &str, arguments: &[&str]) -> Command {
     stead
 }
 
-#[test]
+#[stead_test(vm, programs(QEMU, "ip", "dnsmasq"), long)]
 fn machines_of_a_rack_become_a_cluster() {
-    let test = "machines_of_a_rack_become_a_cluster";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["incus-node"]) else { return };
-    if lacks_programs(test, &[QEMU, "ip", "dnsmasq"]) {
-        return;
-    }
+    let w = World::new(&["incus-node"]);
     let file = w.file(
         "t-rack",
         "name: t-rack\nimage: incus-node\nnetworks: [{name: lan, ipv4: 10.99.0.0/24}]\n\
@@ -542,16 +516,9 @@ fn machines_of_a_rack_become_a_cluster() {
     });
 }
 
-#[test]
+#[stead_test(vm, programs(QEMU, "ip", "dnsmasq", "grub-mkimage"), long)]
 fn a_new_image_stays_unless_its_kernel_panics() {
-    let test = "a_new_image_stays_unless_its_kernel_panics";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["base"]) else { return };
-    if lacks_programs(test, &[QEMU, "ip", "dnsmasq", "grub-mkimage"]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     let base = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../images/base.yaml")).unwrap();
     for (name, more) in [
         ("test-new", ""),
@@ -587,16 +554,9 @@ fn a_new_image_stays_unless_its_kernel_panics() {
 /// The spec of a node that has nothing to do.
 const IDLE: &str = r#"{"schema":1,"cluster":"c","name":"n1"}"#;
 
-#[test]
+#[stead_test(vm, programs(QEMU, "grub-mkimage", "xorriso"), long)]
 fn a_cd_boots_by_bios_and_as_a_stick_by_uefi() {
-    let test = "a_cd_boots_by_bios_and_as_a_stick_by_uefi";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["base"]) else { return };
-    if lacks_programs(test, &[QEMU, "grub-mkimage", "xorriso"]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     let spec = w.file("node", IDLE);
     let written = |kind: &str| {
         let both = ["one", "other"].map(|name| format!("{}/{name}.{kind}", w.state.display()));
@@ -624,16 +584,9 @@ fn a_cd_boots_by_bios_and_as_a_stick_by_uefi() {
 }
 
 /// The network's DHCP server is another host, and knows nothing of booting.
-#[test]
+#[stead_test(vm, programs(QEMU, "ip", "dnsmasq"), long)]
 fn firmware_finds_its_server_by_proxy_dhcp_and_tftp() {
-    let test = "firmware_finds_its_server_by_proxy_dhcp_and_tftp";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["base"]) else { return };
-    if lacks_programs(test, &[QEMU, "ip", "dnsmasq"]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     let lan = Lan::with("t-pxe", &[]);
     let host = Host::on(&lan, "t-pxe-host", "10.99.0.9/24");
     let specs = w.state.join("specs");

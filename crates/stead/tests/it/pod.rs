@@ -7,10 +7,7 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
 };
-use stead_testkit::{
-    host::{lacks_root_or_programs, lacks_time},
-    image,
-};
+use stead_testkit::{image, skip::require_programs, stead_test};
 
 /// The network of two pods: what the scripts about two begin with. What runs ends with the first process of their namespace.
 const PAIR: &str = r#"
@@ -62,14 +59,14 @@ until health 1 quorumz | grep -q quorum; do sleep 1; done
 health 1 livez
 "#;
 
-#[test]
+#[stead_test(vm)]
 fn pods_form_a_cluster_over_their_lan() {
-    form("pods_form_a_cluster_over_their_lan", "emulate");
+    form("emulate");
 }
 
-#[test]
+#[stead_test(vm)]
 fn pods_form_a_cluster_over_the_kernels_lan() {
-    form("pods_form_a_cluster_over_the_kernels_lan", "emulate-tap");
+    form("emulate-tap");
 }
 
 /// A script in namespaces of its own, which end with it. It knows `$STEAD` and `$STATE`.
@@ -81,11 +78,9 @@ fn script(w: &World, text: &str) -> Command {
     all
 }
 
-fn form(test: &str, mode: &str) {
-    let Some(w) = World::new(test, &["incus-node"]) else { return };
-    if lacks_root_or_programs(test, &["qemu-system-x86_64", "passt", "curl", "unshare"]) {
-        return;
-    }
+fn form(mode: &str) {
+    let w = World::new(&["incus-node"]);
+    require_programs(&["qemu-system-x86_64", "passt", "curl", "unshare"]);
     let authority = w.state.join("authority");
     w.ok(&["pod", "authority", authority.to_str().unwrap()]);
     for (pod, peer) in [(0, "10.99.0.2"), (1, "10.99.0.1")] {
@@ -135,28 +130,17 @@ for n in 0 1; do is $n quorumz; health $n metrics | grep 'version="7'; done
 grep 'waits until pod-0' "$STATE/pod1.log"
 "#;
 
-#[test]
+#[stead_test(vm, programs("passt", "curl", "unshare"), long)]
 fn a_pod_with_a_newer_engine_lets_the_update_go_on() {
-    let test = "a_pod_with_a_newer_engine_lets_the_update_go_on";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["incus-node", "incus7-node"]) else { return };
-    if lacks_root_or_programs(test, &["passt", "curl", "unshare"]) {
-        return;
-    }
+    let w = World::new(&["incus-node", "incus7-node"]);
     let said = said(script(&w, &[PAIR, VERSIONS].concat()).output().unwrap());
     let logs = ["pod0.log", "pod1.log"].map(|log| fs::read_to_string(w.state.join(log)).unwrap_or_default());
     assert!(said.code == 0, "{said:?}\n{}", logs.join("\n---\n"));
 }
 
-#[test]
+#[stead_test(vm, programs("qemu-system-x86_64", "passt", "unshare"))]
 fn a_dry_run_prints_the_plan_and_makes_nothing() {
-    let test = "a_dry_run_prints_the_plan_and_makes_nothing";
-    let Some(w) = World::new(test, &["incus-node"]) else { return };
-    if lacks_root_or_programs(test, &["qemu-system-x86_64", "passt", "unshare"]) {
-        return;
-    }
+    let w = World::new(&["incus-node"]);
     let data = w.state.join("data");
     let dry = |more: &str| {
         let file = w.file(
@@ -240,16 +224,9 @@ pkill -TERM -P $pod
 wait $pod
 "#;
 
-#[test]
+#[stead_test(vm, programs("qemu-system-x86_64", "passt", "curl", "unshare"), long)]
 fn a_pod_killed_at_any_moment_comes_back_with_its_instance() {
-    let test = "a_pod_killed_at_any_moment_comes_back_with_its_instance";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["incus-node"]) else { return };
-    if lacks_root_or_programs(test, &["qemu-system-x86_64", "passt", "curl", "unshare"]) {
-        return;
-    }
+    let w = World::new(&["incus-node"]);
     let dir = w.state.display();
     w.file(
         "pod",
@@ -329,16 +306,9 @@ impl Drop for Limited {
     }
 }
 
-#[test]
+#[stead_test(vm, programs("qemu-system-x86_64", "passt", "curl", "unshare"), long)]
 fn a_pod_short_of_room_and_memory_says_so_and_goes_on() {
-    let test = "a_pod_short_of_room_and_memory_says_so_and_goes_on";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["incus-node"]) else { return };
-    if lacks_root_or_programs(test, &["qemu-system-x86_64", "passt", "curl", "unshare"]) {
-        return;
-    }
+    let w = World::new(&["incus-node"]);
     let dir = w.state.display();
     w.file(
         "pod",
@@ -390,13 +360,9 @@ compose down -t 60
 umount "$STATE/podman/overlay" 2>/dev/null || true
 "#;
 
-#[test]
+#[stead_test(vm, programs("podman", "podman-compose", "runc"))]
 fn compose_brings_a_member_up_and_back() {
-    let test = "compose_brings_a_member_up_and_back";
-    let Some(w) = World::new(test, &["pod"]) else { return };
-    if lacks_root_or_programs(test, &["podman", "podman-compose", "runc"]) {
-        return;
-    }
+    let w = World::new(&["pod"]);
     w.ok(&["image", "export", "pod", "-o", w.state.join("pod.tar").to_str().unwrap()]);
     image::networked(&w.state, "tiny").unwrap();
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");

@@ -31,10 +31,10 @@ use stead_incus::{
     types::Config,
 };
 use stead_machine::netns;
-use stead_os::command::find_own;
 use stead_testkit::{
-    host::{has_time, skipped},
+    needs::is_long_run,
     parts::Parts,
+    stead_test,
     wait::{SOON, within},
 };
 
@@ -66,13 +66,9 @@ fn example(file: &str) -> String {
     format!("{}/../../examples/ha-registry/{file}", env!("CARGO_MANIFEST_DIR"))
 }
 
-#[test]
+#[stead_test(engine, programs("ansible-playbook"), extended)]
 fn a_registry_outlives_its_hosts() {
-    let test = "a_registry_outlives_its_hosts";
-    if find_own("ansible-playbook").is_none() {
-        return skipped(test, "ansible-core is not installed");
-    }
-    let Some(w) = World::new(test, &["incus-node", "ha-registry"]) else { return };
+    let w = World::new(&["incus-node", "ha-registry"]);
     // Any port of this host: another test may use the example's.
     let cluster = fs::read_to_string(example("cluster.yaml")).unwrap().replace(":8443:any", ":0:any");
     let cluster = cluster.replace(&format!("name: {NAME}"), &format!("name: {CLUSTER}"));
@@ -247,7 +243,7 @@ fn rebalance(f: &Fleet, traffic: &Traffic) {
 /// The member with the address is rebooted, or with more faults all of them, one after the other.
 fn upgrade(f: &Fleet, traffic: &Traffic) {
     holder_on(f, traffic, "node1");
-    let all = has_time();
+    let all = is_long_run();
     let only: &[&str] = if all { &[] } else { &["--member", "node1"] };
     let args = [&["upgrade", "--reboot"], only].concat();
     let said = traffic.during("an upgrade", || f.ours(&args));

@@ -3,20 +3,13 @@
 use crate::common::{Said, World, said};
 use serde_json::Value;
 use std::{fs, os::unix::fs::chown, process::Command};
-use stead_testkit::{
-    host::{lacks_programs, lacks_time},
-    wait,
-};
+use stead_testkit::{stead_test, wait};
 
 const QEMU: &str = "qemu-system-x86_64";
 
-#[test]
+#[stead_test(vm, programs(QEMU))]
 fn a_data_disk_in_qemu_outlives_a_reboot() {
-    let test = "a_data_disk_in_qemu_outlives_a_reboot";
-    let Some(w) = World::new(test, &["base"]) else { return };
-    if lacks_programs(test, &[QEMU]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     let base = w.file(
         "t-qbase",
         "name: t-qbase\nimage: base\nnodes: 1\nmachine: {backend: qemu, cpus: 1, memory: 512MiB, persistent_root: true, disks: [{name: data, size: 256MiB, role: data}]}\n",
@@ -28,13 +21,9 @@ fn a_data_disk_in_qemu_outlives_a_reboot() {
     w.down("t-qbase");
 }
 
-#[test]
+#[stead_test(vm, programs(QEMU))]
 fn forks_are_nodes_of_their_own() {
-    let test = "forks_are_nodes_of_their_own";
-    let Some(w) = World::new(test, &["base"]) else { return };
-    if lacks_programs(test, &[QEMU]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     let file = w.file(
         "t-forks",
         "name: t-forks\nimage: base\nmachine: {backend: qemu, cpus: 1, memory: 512MiB, fork: true}\nnodes:\n\
@@ -68,16 +57,9 @@ fn forks_are_nodes_of_their_own() {
     w.down("t-forks");
 }
 
-#[test]
+#[stead_test(vm, programs(QEMU, "incus"), long)]
 fn forks_form_a_cluster() {
-    let test = "forks_form_a_cluster";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["incus-node"]) else { return };
-    if lacks_programs(test, &[QEMU, "incus"]) {
-        return;
-    }
+    let w = World::new(&["incus-node"]);
     let file = "name: t-twins\nimage: incus-node\nnodes: 3\n\
         machine: {backend: qemu, fork: true, cpus: 1, memory: 1GiB, disks: [{name: data, size: 4GiB, role: data}]}\n";
     w.ok(&["up", &w.file("t-twins", file)]);
@@ -88,13 +70,9 @@ fn forks_form_a_cluster() {
     w.down("t-twins");
 }
 
-#[test]
+#[stead_test(vm, programs(QEMU, "incus"))]
 fn an_engine_in_qemu_runs_instances() {
-    let test = "an_engine_in_qemu_runs_instances";
-    let Some(w) = World::new(test, &["incus-node", "debian-12"]) else { return };
-    if lacks_programs(test, &[QEMU, "incus"]) {
-        return;
-    }
+    let w = World::new(&["incus-node", "debian-12"]);
     let file = w.file(
         "t-qemu",
         "name: t-qemu\nimage: incus-node\nnodes: 1\nengine: incus\nmachine: {backend: qemu, cpus: 2, memory: 2GiB, disks: [{name: data, size: 4GiB, role: data}]}\n",
@@ -127,16 +105,9 @@ fn import_debian(w: &World, cluster: &str) {
     incus(w, cluster, &["image", "import", &path("metadata"), &path("rootfs"), "--alias", "debian-12"]);
 }
 
-#[test]
+#[stead_test(vm, programs(QEMU, "incus"), long)]
 fn a_node_short_of_memory_stops_the_right_instance() {
-    let test = "a_node_short_of_memory_stops_the_right_instance";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &["incus-node", "debian-12"]) else { return };
-    if lacks_programs(test, &[QEMU, "incus"]) {
-        return;
-    }
+    let w = World::new(&["incus-node", "debian-12"]);
     let cluster = "t-short";
     let file = w.file(
         cluster,
@@ -207,13 +178,9 @@ const USER: u32 = 61_234;
 const AS_USER: &str = "mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/tun c 10 200 &&
     exec setpriv --reuid=\"$0\" --regid=\"$0\" --clear-groups \"$@\"";
 
-#[test]
+#[stead_test(vm, programs(QEMU, "incus", "passt", "unshare", "setpriv"))]
 fn an_ordinary_user_has_an_incus_cluster() {
-    let test = "an_ordinary_user_has_an_incus_cluster";
-    let Some(w) = World::new(test, &["incus-node"]) else { return };
-    if lacks_programs(test, &[QEMU, "incus", "passt", "unshare", "setpriv"]) {
-        return;
-    }
+    let w = World::new(&["incus-node"]);
     chown(&w.state, Some(USER), Some(USER)).unwrap();
     // Root builds an image meanwhile.
     fs::create_dir(w.state.join("images/tmp/w1")).unwrap();

@@ -17,7 +17,7 @@ use std::{
     time::SystemTime,
 };
 use stead_agent::pki::ClusterCa;
-use stead_testkit::host::lacks_programs;
+use stead_testkit::stead_test;
 
 /// `robot` with the password `pass:word`, as htpasswd writes it.
 const USERS: &str = "robot:$2y$05$F/1MMHQQfanOujdCDKtBAOlhQaMbEeGfXLUyi7e75JC10WRyRiEhG\n";
@@ -127,11 +127,8 @@ fn skopeo(args: &[&str]) -> String {
     said.stdout
 }
 
-#[test]
+#[stead_test(files, programs("docker-registry", "skopeo"))]
 fn others_read_what_leaves_the_store() {
-    if lacks_programs("others_read_what_leaves_the_store", &["docker-registry", "skopeo"]) {
-        return;
-    }
     let place = Place::new();
     let digest = place.digest();
     let registry = Registry::start(place.0.path(), "", "");
@@ -167,11 +164,8 @@ fn others_read_what_leaves_the_store() {
     assert!(again["kept_bytes"].as_u64().unwrap() > DATA_BYTES);
 }
 
-#[test]
+#[stead_test(files, programs("docker-registry"))]
 fn a_registry_is_trusted_and_knows_who_sends() {
-    if lacks_programs("a_registry_is_trusted_and_knows_who_sends", &["docker-registry"]) {
-        return;
-    }
     let place = Place::new();
     let now = SystemTime::now().into();
     let ca = ClusterCa::create(&"t-registry".parse().unwrap(), now).unwrap();
@@ -228,11 +222,8 @@ fn cut_once(to: u16) -> u16 {
     port
 }
 
-#[test]
+#[stead_test(files, programs("docker-registry"))]
 fn a_push_survives_a_cut_connection() {
-    if lacks_programs("a_push_survives_a_cut_connection", &["docker-registry"]) {
-        return;
-    }
     let place = Place::new();
     let registry = Registry::start(place.0.path(), "", "");
     let to = format!("localhost:{}/box", cut_once(registry.port));

@@ -10,20 +10,16 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
-use stead_testkit::{
-    host::{lacks_programs, lacks_time},
-    parts::Parts,
-    released,
-};
+use stead_testkit::{parts::Parts, released, skip::require_programs, stead_test};
 
 const CONTENT: &str = "written before the upgrade\n";
 
-#[test]
+#[stead_test(engine, long)]
 fn a_cluster_with_data_disks_is_upgraded() {
     let yaml = "image: incus-node\nnodes: 2\noverlays: [overlay]\n\
                 machine: {backend: namespace, disks: [{name: data, size: 4GiB, role: data}]}\n\
                 networks: [{name: lan, ipv4: 10.88.0.0/24, nat: false}, {name: back, ipv4: 10.89.0.0/24, nat: false, dhcp: false}]\n";
-    for_each_release("a_cluster_with_data_disks_is_upgraded", "data", yaml, |cluster, parts| {
+    for_each_release("data", yaml, |cluster, parts| {
         parts.run(&cluster.part("an unchanged file restarts nothing"), || cluster.unchanged_up());
         parts.run(&cluster.part("commands work"), || cluster.commands());
         parts.run(&cluster.part("scale with the old image"), || cluster.scale());
@@ -32,12 +28,12 @@ fn a_cluster_with_data_disks_is_upgraded() {
     });
 }
 
-#[test]
+#[stead_test(engine, long)]
 fn a_stopped_cluster_starts_with_its_old_image() {
     let yaml = "image: incus-node\nnodes: 2\n\
                 machine: {backend: namespace, disks: [{name: data, size: 4GiB, role: data}]}\n\
                 networks: [{name: lan, ipv4: 10.88.0.0/24, nat: false}]\n";
-    for_each_release("a_stopped_cluster_starts_with_its_old_image", "stopped", yaml, |cluster, parts| {
+    for_each_release("stopped", yaml, |cluster, parts| {
         parts.run(&cluster.part("up after down --keep-disks"), || {
             cluster.old(&["down", &cluster.name, "--keep-disks"]);
             cluster.world.ok(&["up", &cluster.file]);
@@ -46,10 +42,10 @@ fn a_stopped_cluster_starts_with_its_old_image() {
     });
 }
 
-#[test]
+#[stead_test(engine, long)]
 fn the_demo_cluster_is_upgraded() {
     let demo = include_str!("../../../../examples/demo.yaml").replace("\nname: demo\n", "\n");
-    for_each_release("the_demo_cluster_is_upgraded", "demo", &demo, |cluster, parts| {
+    for_each_release("demo", &demo, |cluster, parts| {
         parts.run(&cluster.part("commands work"), || cluster.commands());
         parts.run(&cluster.part("an unchanged file restarts nothing"), || cluster.unchanged_up());
         parts.run(&cluster.part("rolling up"), || cluster.rolling_up());
@@ -57,14 +53,12 @@ fn the_demo_cluster_is_upgraded() {
 }
 
 /// Starts a cluster from `yaml`, which has no name, with each release in turn, and runs `check` on it.
-fn for_each_release(test: &str, shape: &str, yaml: &str, check: impl Fn(&OldCluster, &mut Parts)) {
-    if lacks_time(test) || lacks_programs(test, &["incus"]) {
-        return;
-    }
+fn for_each_release(shape: &str, yaml: &str, check: impl Fn(&OldCluster, &mut Parts)) {
+    require_programs(&["incus"]);
     let mut parts = Parts::new();
     for commit in released::commits() {
-        let Some(world) = World::new(test, &["incus-node", "debian-12"]) else { return };
-        let Some(release) = Release::get(test, &commit) else { continue };
+        let world = World::new(&["incus-node", "debian-12"]);
+        let release = Release::get(&commit);
         let cluster = OldCluster::start(world, release, format!("rel-{shape}-{commit}"), yaml);
         check(&cluster, &mut parts);
         if parts.any_failed() {

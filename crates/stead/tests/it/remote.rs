@@ -14,17 +14,20 @@ use stead_incus::{
     },
 };
 use stead_testkit::{
-    host::{has_time, lacks_time, run},
+    host::run,
+    needs::is_long_run,
     parts::Parts,
+    skip::require_images,
+    stead_test,
     wait::{EMULATED, SOON, within},
 };
 
 const DISKS: &str = "[{name: pool, size: 12GiB, role: storage}, {name: data, size: 4GiB, role: data}]";
 
 /// Three members that trust this host, as the remote `home`. Their bridges are joined on the link of their default route.
-fn home(test: &str, name: &'static str, image: &str, network: u8, add: &[&str]) -> Option<Fleet> {
+fn home(name: &'static str, image: &str, network: u8, add: &[&str]) -> Fleet {
     let lan = format!("{{name: lan, ipv4: 10.{network}.0.0/24, nat: true}}");
-    let f = Fleet::of(test, name, image, &lan, DISKS)?;
+    let f = Fleet::of(name, image, &lan, DISKS);
     let Endpoint::Https { address, .. } = f.client.endpoint() else { panic!("not over the network") };
     let token = f.w.exec(name, "node1", &[add, &["stead"]].concat());
     let mut trust = f.w.command(&["fleet", "trust", "home", "--address", address]);
@@ -34,7 +37,7 @@ fn home(test: &str, name: &'static str, image: &str, network: u8, add: &[&str]) 
     let trusted = said(child.wait_with_output().unwrap());
     assert_eq!(trusted.code, 0, "{trusted:?}");
     f.keep_to_loopback("home");
-    Some(f)
+    f
 }
 
 /// Takes a cluster down before its remote, also after a failure.
@@ -72,34 +75,22 @@ fn members_of(f: &Fleet, cluster: &str) -> BTreeSet<String> {
     f.instances().into_iter().filter(|i| i.name.starts_with(cluster)).map(|i| i.location).collect()
 }
 
-#[test]
+#[stead_test(engine, extended)]
 fn nodes_are_instances_of_incus() {
     let add = ["incus", "config", "trust", "add"];
-    let Some(f) = home("nodes_are_instances_of_incus", "t-home", "incus-node", 71, &add) else { return };
+    let f = home("t-home", "incus-node", 71, &add);
     nodes_are_instances(&f, "t-away", 71);
 }
 
-#[test]
+#[stead_test(engine, long)]
 fn nodes_are_instances_of_lxd() {
-    let test = "nodes_are_instances_of_lxd";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(f) = home(test, "t-homel", "lxd-node", 72, &["lxc", "config", "trust", "add", "--name"]) else {
-        return;
-    };
+    let f = home("t-homel", "lxd-node", 72, &["lxc", "config", "trust", "add", "--name"]);
     nodes_are_instances(&f, "t-awayl", 72);
 }
 
-#[test]
+#[stead_test(engine, long)]
 fn nodes_are_instances_of_incus_7() {
-    let test = "nodes_are_instances_of_incus_7";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(f) = home(test, "t-home7", "incus7-node", 74, &["incus", "config", "trust", "add"]) else {
-        return;
-    };
+    let f = home("t-home7", "incus7-node", 74, &["incus", "config", "trust", "add"]);
     nodes_are_instances(&f, "t-away7", 74);
 }
 
@@ -160,7 +151,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         }
         assert_eq!(w.exec(away, "node2", &["cat", kept]).len(), 5 << 20);
     });
-    if has_time() {
+    if is_long_run() {
         parts.run("more and fewer, stopped, and killed", || {
             w.ok(&["scale", away, "3"]);
             assert_eq!(members_of(f, away).len(), 3);
@@ -185,7 +176,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             }
         });
     }
-    if has_time() {
+    if is_long_run() {
         parts.run("what keeps a node from running is named", || {
             w.ok(&["up", &file]);
             let instance = format!("{away}-node2");
@@ -237,15 +228,10 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
     w.down(f.name);
 }
 
-#[test]
+#[stead_test(engine, exclusive("kubernetes"), long)]
 fn kubernetes_outlives_a_member_of_its_remote() {
-    let test = "kubernetes_outlives_a_member_of_its_remote";
-    if lacks_time(test) || World::new(test, &["kubernetes-node"]).is_none() {
-        return;
-    }
-    let Some(f) = home(test, "t-homek", "incus-node", 73, &["incus", "config", "trust", "add"]) else {
-        return;
-    };
+    require_images(&["kubernetes-node"]);
+    let f = home("t-homek", "incus-node", 73, &["incus", "config", "trust", "add"]);
     let (w, before) = (&f.w, everything(&f));
     let tenant = Tenant(w, "t-awayk");
     let text = "name: t-awayk\nimage: kubernetes-node\nnodes: 3\nkubernetes: {control_planes: 3}\nmachine:\n  backend: incus\n  \

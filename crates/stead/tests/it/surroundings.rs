@@ -10,6 +10,7 @@ use std::{
     os::unix::process::CommandExt,
     process::{Command, Stdio},
 };
+use stead_testkit::stead_test;
 
 fn yaml(name: &str, nodes: u32, more: &str) -> String {
     format!("name: {name}\nimage: base\nnodes: {nodes}\nmachine: {{backend: namespace}}\n{more}")
@@ -22,10 +23,9 @@ const INHERITED: &str = "umask; ulimit -a; stat -c '%a %n' / /etc /run /tmp /var
     tr '\\0' '\\n' </proc/1/environ; env | sort";
 
 /// Hard limits are not lowered here: where root lacks CAP_SYS_RESOURCE, nobody raises them again.
-#[test]
+#[stead_test(host)]
 fn what_the_caller_carries_does_not_reach_nodes() {
-    let test = "what_the_caller_carries_does_not_reach_nodes";
-    let Some(w) = World::new(test, &["base"]) else { return };
+    let w = World::new(&["base"]);
     let file = w.file("t-caller", &yaml("t-caller", 1, "overlays: [over]\n"));
     let over = w.state.join("over/etc");
     let mut seen = Vec::new();
@@ -66,10 +66,9 @@ fn within(w: &World, name: &str) -> World {
     World { state }
 }
 
-#[test]
+#[stead_test(host)]
 fn a_state_directory_of_any_name_holds_all_that_is_written() {
-    let test = "a_state_directory_of_any_name_holds_all_that_is_written";
-    let Some(w) = World::new(test, &["base"]) else { return };
+    let w = World::new(&["base"]);
     for name in ["a#b", "a \"b\"", "a\nb=c", "a, b:c;d", "$(a) 'b' \\c"] {
         let odd = within(&w, name);
         let file =
@@ -84,10 +83,9 @@ fn a_state_directory_of_any_name_holds_all_that_is_written() {
     }
 }
 
-#[test]
+#[stead_test(host)]
 fn programs_for_root_are_found_with_the_path_of_a_user() {
-    let test = "programs_for_root_are_found_with_the_path_of_a_user";
-    let Some(w) = World::new(test, &["base"]) else { return };
+    let w = World::new(&["base"]);
     let file =
         w.file("t-path", &yaml("t-path", 1, "networks: [{name: lan, ipv4: 10.88.0.0/24, nat: true}]\n"));
     for path in ["/usr/bin:/bin", "", "relative:/nowhere"] {
@@ -99,10 +97,9 @@ fn programs_for_root_are_found_with_the_path_of_a_user() {
     }
 }
 
-#[test]
+#[stead_test(host)]
 fn a_first_up_that_is_ended_takes_back_what_it_made() {
-    let test = "a_first_up_that_is_ended_takes_back_what_it_made";
-    let Some(w) = World::new(test, &["base"]) else { return };
+    let w = World::new(&["base"]);
     let file = w.file(
         "t-ended",
         &yaml("t-ended", 3, "services: [{name: never, command: [sleep, '1000'], ready: {path: /never}}]\n"),
@@ -121,10 +118,9 @@ fn a_first_up_that_is_ended_takes_back_what_it_made() {
 }
 
 /// As under nohup(1).
-#[test]
+#[stead_test(host)]
 fn a_hangup_that_the_caller_ignores_does_not_end_an_up() {
-    let test = "a_hangup_that_the_caller_ignores_does_not_end_an_up";
-    let Some(w) = World::new(test, &["base"]) else { return };
+    let w = World::new(&["base"]);
     let file = w.file("t-nohup", &yaml("t-nohup", 1, ""));
     let mut up = Command::new("sh")
         .args(["-c", "trap '' HUP; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_stead"), "--state-dir"])
@@ -139,10 +135,9 @@ fn a_hangup_that_the_caller_ignores_does_not_end_an_up() {
     w.down("t-nohup");
 }
 
-#[test]
+#[stead_test(host)]
 fn nodes_whose_network_was_removed_by_hand_are_linked_again() {
-    let test = "nodes_whose_network_was_removed_by_hand_are_linked_again";
-    let Some(w) = World::new(test, &["base"]) else { return };
+    let w = World::new(&["base"]);
     let file = w.file("t-relink", &yaml("t-relink", 2, ""));
     w.ok(&["up", &file]);
     let removed = Command::new("ip").args(["netns", "delete", "stead-t-relink"]).status().unwrap();
@@ -174,15 +169,10 @@ fn names_at(address: &str) -> String {
     String::from_utf8_lossy(&x509.wait_with_output().unwrap().stdout).into_owned()
 }
 
-#[test]
+#[stead_test(host, programs("openssl"))]
 fn a_published_port_moves_from_node_to_node_and_from_address_to_address() {
-    let test = "a_published_port_moves_from_node_to_node_and_from_address_to_address";
-    let Some(w) = World::new(test, &["base"]) else { return };
+    let w = World::new(&["base"]);
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    if Command::new("openssl").arg("version").output().is_err() {
-        println!("SKIP {test}: needs openssl");
-        return;
-    }
     let at = format!("127.0.0.1:{port}");
     for (published, who) in [
         (format!("127.0.0.1:{port}:node1:8484"), "node1"),

@@ -11,7 +11,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 use stead_testkit::{
-    host::lacks_programs,
+    stead_test,
     wait::{EMULATED, eventually, within},
 };
 
@@ -82,13 +82,9 @@ fn it_leaves_nothing_and_replaces_what_a_killed_one_left() {
     assert_eq!(running.ends_by(Signal::TERM), Some(0));
 }
 
-#[test]
+#[stead_test(vm, programs("qemu-system-x86_64"))]
 fn machines_reach_each_other() {
-    const TEST: &str = "machines_reach_each_other";
-    let Some(w) = World::new(TEST, &["base"]) else { return };
-    if lacks_programs(TEST, &["qemu-system-x86_64"]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     let path = w.state.join("lan");
     let _switch = Running::switch(&path);
     let (socket, nic) = (path.to_str().unwrap(), format!("switch:{}", path.display()));
@@ -124,13 +120,9 @@ const TAKE: &str = "perl -MIO::Socket::INET -e '
     close D; rename \"/root/sum\", \"/root/digest\"' >/dev/null 2>&1 </dev/null & sleep 0.5";
 
 /// The switch uses the memory of two machines, and the third, for its metadata, speaks to it over a socket.
-#[test]
+#[stead_test(vm, programs("qemu-system-x86_64"))]
 fn machines_are_suspended_and_switches_killed_while_data_pass() {
-    const TEST: &str = "machines_are_suspended_and_switches_killed_while_data_pass";
-    let Some(w) = World::new(TEST, &["base"]) else { return };
-    if lacks_programs(TEST, &["qemu-system-x86_64"]) {
-        return;
-    }
+    let w = World::new(&["base"]);
     let path = w.state.join("lan");
     let mut switch = Running::switch(&path);
     let metadata = w.file("metadata", "{}");

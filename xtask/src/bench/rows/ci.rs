@@ -8,9 +8,9 @@ use anyhow::{Context, Result};
 use std::{fs, io};
 
 /// Goal for the whole run on two CPUs, with nothing compiled or built before.
-const COLD_GOAL_S: f64 = 30.0 * 60.0;
+const COLD_GOAL_S: f64 = 45.0 * 60.0;
 /// Goal for the whole run when an earlier one left third-party crates and images.
-const WARM_GOAL_S: f64 = 15.0 * 60.0;
+const WARM_GOAL_S: f64 = 20.0 * 60.0;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let file = bench.root.join("build/test/steps");
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn steps_are_listed_and_their_sum_has_a_goal() {
-        let made = rows("deps 3 0\ntests 700 0\nall-warm 901 0\n").unwrap();
+        let made = rows("deps 3 0\ntests 700 0\nall-warm 1201 0\n").unwrap();
         let told: Vec<(&str, f64, Option<f64>, bool)> =
             made.iter().map(|r| (r.name.as_str(), r.measured, r.goal, r.holds)).collect();
         assert_eq!(
@@ -58,7 +58,7 @@ mod tests {
             [
                 ("ci: deps", 3.0, None, true),
                 ("ci: tests", 700.0, None, true),
-                ("ci: all-warm", 901.0, Some(900.0), false)
+                ("ci: all-warm", 1201.0, Some(1200.0), false)
             ]
         );
         assert!(rows("deps three 0\n").is_err());

@@ -227,6 +227,10 @@ fn wipe_signatures(file: &mut File, length: u64) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use stead_testkit::{
+        skip::{Skip, skip},
+        stead_test,
+    };
 
     #[test]
     fn blank_and_data_are_distinguished() {
@@ -249,7 +253,7 @@ mod tests {
         assert!(wipe(&tiny).is_err(), "a plain file was wiped");
     }
 
-    #[test]
+    #[stead_test(files)]
     fn filesystems_of_mkfs_are_recognised() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("disk");
@@ -260,8 +264,7 @@ mod tests {
             .arg(&file)
             .status();
         if !made.is_ok_and(|s| s.success()) {
-            println!("SKIP filesystems_of_mkfs_are_recognised: mkfs.btrfs is not installed");
-            return;
+            skip(Skip::MissingProgram("mkfs.btrfs".into()));
         }
         assert_eq!(probe(&file).unwrap(), Content::Btrfs { uuid: uuid.into(), label: "default".into() });
         let mut disk = OpenOptions::new().read(true).write(true).open(&file).unwrap();
@@ -273,7 +276,7 @@ mod tests {
         assert_eq!(probe(&file).unwrap(), Content::Blank);
     }
 
-    #[test]
+    #[stead_test(files)]
     fn a_data_disk_is_not_mistaken_for_foreign_data() {
         let dir = tempfile::tempdir().unwrap();
         for (label, content) in [(stead_model::node::DATA_LABEL, Content::System), ("photos", Content::Other)]
@@ -282,8 +285,7 @@ mod tests {
             File::create(&file).unwrap().set_len(16 << 20).unwrap();
             let made = std::process::Command::new("mkfs.ext4").args(["-q", "-L", label]).arg(&file).status();
             if !made.is_ok_and(|s| s.success()) {
-                println!("SKIP a_data_disk_is_not_mistaken_for_foreign_data: mkfs.ext4 is not installed");
-                return;
+                skip(Skip::MissingProgram("mkfs.ext4".into()));
             }
             assert_eq!(probe(&file).unwrap(), content);
         }

@@ -222,7 +222,10 @@ mod tests {
     use super::*;
     use serde_json::json;
     use std::process::Command;
-    use stead_testkit::host::{lacks_programs, skipped};
+    use stead_testkit::{
+        skip::{Skip, skip},
+        stead_test,
+    };
 
     fn node(name: &str, n: u32) -> Value {
         json!({
@@ -236,19 +239,15 @@ mod tests {
         })
     }
 
-    #[test]
+    #[stead_test(files, programs("nft", "unshare"))]
     fn nft_understands_how_clients_are_refused() {
-        const NAME: &str = "nft_understands_how_clients_are_refused";
-        if lacks_programs(NAME, &["nft", "unshare"]) {
-            return;
-        }
         for refuse in [true, false] {
             let nft = refusal(refuse).argv();
             let mut command = Command::new("unshare");
             let done = command.args(["--user", "--map-root-user", "--net"]).args(&nft).output().unwrap();
             let said = String::from_utf8_lossy(&done.stderr);
             if said.starts_with("unshare:") {
-                return skipped(NAME, &said);
+                skip(Skip::Other(said.into_owned()));
             }
             assert!(done.status.success(), "{nft:?}: {said}");
         }

@@ -16,18 +16,13 @@ use stead_os::cgroup::{Entrance, Hierarchy, hierarchies, subtree};
 pub use stead_os::command::find;
 pub use stead_testkit::host::{command, run};
 use stead_testkit::{
-    host::{LoopDisk, Scratch, lacks_root_or_programs},
+    host::{LoopDisk, Scratch},
     wait,
 };
 use tempfile::TempDir;
 
 /// Longest wait for anything.
 pub const PATIENCE: Duration = wait::SOON;
-
-/// Whether a test cannot run here; reports it as skipped then.
-pub fn skip(test: &str, tools: &[&str]) -> bool {
-    lacks_root_or_programs(test, &[&["unshare", "busybox"], tools].concat())
-}
 
 /// A root with only busybox, in two layers.
 pub struct Layers {

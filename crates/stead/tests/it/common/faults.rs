@@ -5,7 +5,6 @@ use std::{
     process::Stdio,
     time::{Duration, Instant, SystemTime},
 };
-use stead_testkit::host::has_time;
 
 /// A small generator (xorshift64*), so that a failure can be reproduced by its seed.
 pub struct Random(u64);
@@ -44,9 +43,4 @@ pub fn killed(w: &World, args: &[&str], after: Duration) -> bool {
     child.kill().unwrap();
     child.wait().unwrap();
     true
-}
-
-/// Number of repetitions: `few` in CI, `many` on request (`make faults`).
-pub fn often(few: u32, many: u32) -> u32 {
-    if has_time() { many } else { few }
 }

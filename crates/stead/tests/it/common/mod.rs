@@ -12,11 +12,12 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 use stead_os::command::find_own;
-use stead_testkit::host::{assert_gone, lacks_root_or_programs, skipped, traces_of};
 pub use stead_testkit::wait::eventually;
+use stead_testkit::{
+    host::{assert_gone, traces_of},
+    skip::{Skip, require_images, skip},
+};
 
-/// The store of `make images`, unless STEAD_TEST_STORE names another.
-const STORE: &str = "/var/lib/stead/images";
 /// Directory of the tests' clusters, so that the check for leftovers sees those of failed tests.
 const TESTS: &str = "/var/lib/stead/tests";
 
@@ -37,15 +38,8 @@ pub struct Said {
 
 impl World {
     /// `None`, after printing the reason, when clusters of `images` cannot run here.
-    pub fn new(test: &str, images: &[&str]) -> Option<Self> {
-        if lacks_root_or_programs(test, &[]) {
-            return None;
-        }
-        let store = std::env::var("STEAD_TEST_STORE").unwrap_or_else(|_| STORE.to_owned());
-        if let Some(missing) = images.iter().find(|i| !Path::new(&store).join("images").join(i).exists()) {
-            skipped(test, &format!("image {missing} is not built: run `make images`"));
-            return None;
-        }
+    pub fn new(images: &[&str]) -> Self {
+        let store = require_images(images);
         sweep();
         let state = Path::new(TESTS).join(format!(
             "{}-{}",
@@ -54,7 +48,7 @@ impl World {
         ));
         fs::create_dir_all(&state).unwrap();
         std::os::unix::fs::symlink(&store, state.join("images")).unwrap();
-        Some(Self { state })
+        Self { state }
     }
 
     pub fn command(&self, args: &[&str]) -> Command {
@@ -230,13 +224,12 @@ fn sweep() {
 }
 
 /// This host's helm, or else the one that charts/helm/go.mod names, compiled once. `None`, after printing the reason, without either.
-pub fn helm(test: &str) -> Option<PathBuf> {
+pub fn helm() -> PathBuf {
     if let Some(helm) = find_own("helm") {
-        return Some(helm);
+        return helm;
     }
     let Some(go) = find_own("go").or_else(|| find_own("/usr/local/go/bin/go")) else {
-        skipped(test, "neither helm nor go is installed");
-        return None;
+        skip(Skip::MissingProgram("helm".into()));
     };
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
     // Tests are processes of their own: one compiles, the others wait.
@@ -250,7 +243,7 @@ pub fn helm(test: &str) -> Option<PathBuf> {
     build.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../charts/helm"));
     let built = said(build.env("CGO_ENABLED", "0").env("GOFLAGS", "").stdin(Stdio::null()).output().unwrap());
     assert!(built.code == 0, "{}", built.stderr);
-    Some(helm)
+    helm
 }
 
 pub fn said(output: Output) -> Said {

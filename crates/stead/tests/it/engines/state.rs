@@ -3,7 +3,7 @@
 use crate::common::{World, eventually};
 use serde_json::Value;
 use std::{fs, process::Stdio};
-use stead_testkit::host::lacks_time;
+use stead_testkit::stead_test;
 
 /// Two nodes, and the container `c1` on node2 with a file in it.
 struct Lab {
@@ -14,8 +14,8 @@ struct Lab {
 }
 
 impl Lab {
-    fn new(test: &str, name: &'static str, image: &str, client: &'static str) -> Option<Self> {
-        let w = World::new(test, &[image, "debian-12"])?;
+    fn new(name: &'static str, image: &str, client: &'static str) -> Self {
+        let w = World::new(&[image, "debian-12"]);
         fs::create_dir_all(w.state.join("overlay/etc")).unwrap();
         fs::write(w.state.join("overlay/etc/motd"), "one\n").unwrap();
         let machine = "{backend: namespace, disks: [{name: pool, size: 4GiB, role: storage}]}";
@@ -35,7 +35,7 @@ impl Lab {
         lab.run("launch debian-12 c1 --target node2 --config user.note=mine");
         lab.run("storage volume create default extra --target node2");
         lab.w.exec(name, "node1", &[client, "exec", "c1", "--", "sh", "-c", "echo kept >/root/file && sync"]);
-        Some(lab)
+        lab
     }
 
     fn up(&self) -> String {
@@ -111,11 +111,9 @@ impl Lab {
     }
 }
 
-#[test]
+#[stead_test(engine)]
 fn a_storage_disk_keeps_instances() {
-    let Some(lab) = Lab::new("a_storage_disk_keeps_instances", "t-pool", "incus-node", "incus") else {
-        return;
-    };
+    let lab = Lab::new("t-pool", "incus-node", "incus");
     lab.refuses_to_lose_its_pool();
     lab.survives_restarts();
     lab.run("launch debian-12 job --target node2 --ephemeral");
@@ -130,25 +128,17 @@ fn a_storage_disk_keeps_instances() {
     lab.w.nothing_left(lab.name);
 }
 
-#[test]
+#[stead_test(engine, long)]
 fn faults_of_lxd_nodes_lose_no_instance() {
-    let test = "faults_of_lxd_nodes_lose_no_instance";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(lab) = Lab::new(test, "t-pool-lxd", "lxd-node", "lxc") else { return };
+    let lab = Lab::new("t-pool-lxd", "lxd-node", "lxc");
     lab.survives_restarts();
     lab.survives_the_loss_of_the_database();
     lab.w.down(lab.name);
 }
 
-#[test]
+#[stead_test(engine, long)]
 fn faults_of_incus_nodes_lose_no_instance() {
-    let test = "faults_of_incus_nodes_lose_no_instance";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(lab) = Lab::new(test, "t-pool-all", "incus-node", "incus") else { return };
+    let lab = Lab::new("t-pool-all", "incus-node", "incus");
     let (w, name) = (&lab.w, lab.name);
     lab.survives_the_loss_of_the_database();
     assert!(lab.has_state_in_memory());

@@ -5,10 +5,7 @@
 
 use super::{Fleet, staying};
 use crate::{
-    common::{
-        World, eventually,
-        faults::{Random, often},
-    },
+    common::{World, eventually, faults::Random},
     engine,
 };
 use serde_json::{Value, json};
@@ -20,17 +17,25 @@ use stead_incus::{
         instances::StateAction,
     },
 };
-use stead_testkit::{host::has_time, image, parts::Parts, wait::SOON};
+use stead_testkit::{
+    image,
+    needs::{is_long_run, repetitions},
+    parts::Parts,
+    stead_test,
+    wait::SOON,
+};
 
 const SEED: u64 = 0x5eed;
 /// How many pairs exist at the same time.
 const BATCH: usize = 6;
 
 /// Gets an address by DHCP, and writes a file during shutdown, which a move must not lose.
+///
+/// It sleeps for a long time, to avoid forks: LXD forbids forks just before a forced stop, and reports an error if that ends init first.
 const INIT: &str = r#"#!/bin/sh
 trap 'echo shutdown >> /root/log; exit 0' PWR TERM
 ip link set eth0 up && udhcpc -f -t 30 -T 1 -A 1 -i eth0 -x "hostname:$(hostname)" -s /etc/lease &
-while true; do sleep 1 & wait $!; done
+while true; do sleep 86400 & wait $!; done
 "#;
 
 const WRITE_FILES: &str = "cd /root; head -c 300000 /dev/urandom > data; busybox chown 1000:1000 data; \
@@ -391,7 +396,7 @@ fn compare(f: &Fleet, specs: &[Spec]) -> (Vec<String>, usize) {
 
 fn twins(f: &Fleet) {
     let dialect = f.client.dialect();
-    let mut random = if has_time() { Random::new() } else { Random::seeded(SEED) };
+    let mut random = if is_long_run() { Random::new() } else { Random::seeded(SEED) };
     let mut specs = vec![
         Spec { settings: COPIED_SETTINGS.into(), profiles: &["default", "extra"], ..Spec::plain() },
         Spec { project: "limited", ..Spec::plain() },
@@ -399,10 +404,10 @@ fn twins(f: &Fleet) {
         Spec { profiles: &[], ..Spec::plain() },
     ];
     // Few random instances qualify for copy and refresh, which is the method that can differ from the engine's.
-    let copies = if dialect == Dialect::Incus { often(0, 14) } else { 0 };
+    let copies = if dialect == Dialect::Incus { repetitions(0, 14) } else { 0 };
     let candidates = std::iter::repeat_with(|| Spec::random(&mut random, dialect));
     specs.extend(candidates.filter(Spec::is_copyable).take(copies as usize));
-    specs.extend((0..often(1, 24)).map(|_| Spec::random(&mut random, dialect)));
+    specs.extend((0..repetitions(1, 24)).map(|_| Spec::random(&mut random, dialect)));
     let (found, copied): (Vec<_>, Vec<_>) = specs.chunks(BATCH).map(|batch| compare(f, batch)).unzip();
     let (found, copied) = (found.concat(), copied.iter().sum::<usize>());
     println!("{} pairs, {copied} moved by copy and refresh", specs.len());
@@ -429,8 +434,8 @@ fn bridge(f: &Fleet) -> String {
 }
 
 /// Two members, so that every move has the same target, with the projects, profiles, pool and network that specs refer to.
-fn cluster(test: &str, name: &'static str, image: &str, network: u8) -> Option<Fleet> {
-    let w = World::new(test, &[image])?;
+fn cluster(name: &'static str, image: &str, network: u8) -> Fleet {
+    let w = World::new(&[image]);
     let yaml = format!(
         "name: {name}\nimage: {image}\nnodes: 2\nmachine:\n  backend: namespace\n  \
          disks: [{{name: pool, size: 4GiB, role: storage}}]\nnetworks: [{{name: lan, ipv4: 10.{network}.0.0/24}}]\n"
@@ -477,15 +482,14 @@ fn cluster(test: &str, name: &'static str, image: &str, network: u8) -> Option<F
             &format!("profile set extra environment.COLOUR=red boot.autostart=false --project {project}"),
         );
     }
-    Some(f)
+    f
 }
 
-fn moves_equal_those_of(test: &str, name: &'static str, image: &str, network: u8) {
-    let Some(f) = cluster(test, name, image, network) else { return };
+fn moves_equal_those_of(name: &'static str, image: &str, network: u8) {
+    let f = cluster(name, image, network);
     let mut parts = Parts::new();
-    match has_time() || f.client.dialect() == Dialect::Incus {
-        true => drop(parts.run("tied instances stay", || staying::tied_instances_stay_and_start_again(&f))),
-        false => parts.skip("tied instances stay", "`make faults` runs it"),
+    if is_long_run() || f.client.dialect() == Dialect::Incus {
+        parts.run("tied instances stay", || staying::tied_instances_stay_and_start_again(&f));
     }
     f.runtime.block_on(engine::remove_all(&f.client));
     parts.run("twins", || twins(&f));
@@ -493,12 +497,12 @@ fn moves_equal_those_of(test: &str, name: &'static str, image: &str, network: u8
     f.w.down(f.name);
 }
 
-#[test]
+#[stead_test(engine, extended)]
 fn moves_equal_those_of_incus_6() {
-    moves_equal_those_of("moves_equal_those_of_incus_6", "fl-twin", "incus-node", 171);
+    moves_equal_those_of("fl-twin", "incus-node", 171);
 }
 
-#[test]
+#[stead_test(engine, extended)]
 fn moves_equal_those_of_lxd_5() {
-    moves_equal_those_of("moves_equal_those_of_lxd_5", "fl-twlxd", "lxd-node", 172);
+    moves_equal_those_of("fl-twlxd", "lxd-node", 172);
 }

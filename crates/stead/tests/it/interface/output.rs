@@ -6,12 +6,11 @@ use crate::common::{Said, World, said};
 use serde_json::Value;
 use std::{collections::BTreeSet, fs, process::Stdio};
 use stead_testkit::{
-    host::lacks_programs,
     image,
     released::{Recording, assert_only_grows},
+    stead_test,
 };
 
-const TEST: &str = "json_keys_only_grow";
 const CLUSTER: &str = "released";
 
 /// Keys whose content depends on the host, the distribution's packages or timing.
@@ -152,12 +151,9 @@ impl Scenario {
     }
 }
 
-#[test]
+#[stead_test(engine, programs("busybox"))]
 fn json_keys_only_grow() {
-    if lacks_programs(TEST, &["busybox"]) {
-        return;
-    }
-    let Some(world) = World::new(TEST, &["base", "incus-node", "debian-12"]) else { return };
+    let world = World::new(&["base", "incus-node", "debian-12"]);
     let machine = "{backend: namespace, disks: [{name: data, size: 1GiB, role: data}]}";
     let networks = "[{name: lan, ipv4: 10.163.0.0/24, nat: true}]";
     let file =

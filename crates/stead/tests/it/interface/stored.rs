@@ -12,7 +12,10 @@ use std::{
 };
 use stead_fleet::journal::{Entry, Journal};
 use stead_model::format;
-use stead_testkit::released::{assert_opens, fixtures};
+use stead_testkit::{
+    released::{assert_opens, fixtures},
+    stead_test,
+};
 
 #[test]
 fn state_of_clusters_opens() {
@@ -83,14 +86,8 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     all
 }
 
-#[test]
+#[stead_test(host)]
 fn a_cluster_of_a_newer_release_is_refused_and_not_changed() {
-    if stead_testkit::host::lacks_root_or_programs(
-        "a_cluster_of_a_newer_release_is_refused_and_not_changed",
-        &[],
-    ) {
-        return;
-    }
     let files = [
         ("cluster.", "cluster.json"),
         ("identity.", "pki/operator.json"),

@@ -2,11 +2,7 @@
 //! a neighbour with the same addresses.
 
 use super::{IMAGE, Kube, example};
-use crate::common::{
-    World, eventually,
-    faults::{Random, often},
-    said,
-};
+use crate::common::{World, eventually, faults::Random, said};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +14,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 use stead_agent::pki::ClusterCa;
-use stead_testkit::parts::Parts;
+use stead_testkit::{needs::repetitions, parts::Parts, stead_test};
 
 /// The services of a worker.
 const WORKERS: [&str; 3] = ["containerd", "kube-proxy", "kubelet"];
@@ -57,9 +53,9 @@ fn answers_well(kube: &Kube, addresses: &[IpAddr]) -> bool {
     addresses.iter().all(all)
 }
 
-#[test]
+#[stead_test(engine, exclusive("kubernetes"), extended)]
 fn a_cluster_under_faults() {
-    let Some(w) = World::new("a_cluster_under_faults", &[IMAGE]) else { return };
+    let w = World::new(&[IMAGE]);
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let file = w.file(
         "t-kfault",
@@ -121,7 +117,7 @@ fn a_cluster_under_faults() {
                 }
                 counts
             });
-            for _ in 0..often(6, 30) {
+            for _ in 0..repetitions(6, 30) {
                 let (node, service) = (2 + random.below(2), WORKERS[random.below(3) as usize]);
                 kill(&w, "t-kfault", &format!("node{node}"), service);
                 thread::sleep(Duration::from_millis(random.below(1500)));

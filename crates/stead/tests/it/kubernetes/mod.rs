@@ -17,8 +17,8 @@ use std::{
     time::Duration,
 };
 use stead_testkit::{
-    host::lacks_time,
     parts::Parts,
+    stead_test,
     wait::{EMULATED, within},
 };
 
@@ -94,9 +94,9 @@ fn example(name: &str) -> String {
     format!("{}/../../examples/kubernetes/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
-#[test]
+#[stead_test(engine, exclusive("kubernetes"))]
 fn a_control_plane_and_two_workers() {
-    let Some(w) = World::new("a_control_plane_and_two_workers", &[IMAGE]) else { return };
+    let w = World::new(&[IMAGE]);
     let before = host_parameters();
     let file = w.file("t-kube", &format!("name: t-kube\nimage: {IMAGE}\nnodes: 3\n{DATA}\n"));
     w.ok(&["up", &file]);
@@ -260,9 +260,9 @@ fn a_control_plane_and_two_workers() {
     w.down("t-kube");
 }
 
-#[test]
+#[stead_test(engine, exclusive("kubernetes"))]
 fn one_of_three_control_planes_is_lost() {
-    let Some(w) = World::new("one_of_three_control_planes_is_lost", &[IMAGE]) else { return };
+    let w = World::new(&[IMAGE]);
     let file = w.file(
         "t-kube3",
         // Over IPv6 alone, which nothing else tries.
@@ -357,9 +357,9 @@ fn plug_together(one: &str, other: &str) {
 }
 
 /// kubeadm in its three places: in a cluster file, asked by two files on machines without one, and as what a token is for.
-#[test]
+#[stead_test(engine, exclusive("kubernetes"))]
 fn clusters_by_kubeadm() {
-    let Some(w) = World::new("clusters_by_kubeadm", &[IMAGE]) else { return };
+    let w = World::new(&[IMAGE]);
     let file = w.file(
         "t-kubeadm",
         &format!("name: t-kubeadm\nimage: {IMAGE}\nnodes: 1\nmachine: {{backend: namespace}}\nkubernetes: {{bootstrap: kubeadm}}\n"),
@@ -446,13 +446,9 @@ fn clusters_by_kubeadm() {
 }
 
 /// The same image on a kernel of its own, with cgroup version 2, as a worker of a control plane in a namespace.
-#[test]
+#[stead_test(vm, exclusive("kubernetes"), long)]
 fn a_worker_in_a_virtual_machine() {
-    let test = "a_worker_in_a_virtual_machine";
-    if lacks_time(test) {
-        return;
-    }
-    let Some(w) = World::new(test, &[IMAGE]) else { return };
+    let w = World::new(&[IMAGE]);
     let file = w.file(
         "t-kmix",
         &format!(

@@ -8,9 +8,9 @@ use crate::common::{Said, World, helm, said};
 use serde_json::Value;
 use std::process::Command;
 use stead_testkit::{
-    host::lacks_time,
     image,
     parts::Parts,
+    stead_test,
     wait::{self, EMULATED},
 };
 
@@ -141,15 +141,15 @@ impl Pods<'_> {
 }
 
 /// A Kubernetes with the pods' image, and the chart's release in it.
-fn kubernetes<'a>(w: &'a World, test: &str, name: &str, nodes: u32, values: &str) -> Option<Pods<'a>> {
-    let helm = helm(test)?;
+fn kubernetes<'a>(w: &'a World, name: &str, nodes: u32, values: &str) -> Pods<'a> {
+    let helm = helm();
     let file = w.file(CLUSTER, &format!("name: {CLUSTER}\nimage: {IMAGE}\nnodes: {nodes}\n{DATA}\n"));
     w.ok(&["up", &file]);
     let image = w.state.join("pod.tar");
     let image = image.to_str().unwrap();
     w.ok(&["image", "export", name, "-o", image]);
     w.ok(&["image", "load", CLUSTER, image]);
-    Some(Pods { w, kube: Kube::new(w, CLUSTER), values: w.file("values", values), helm, client: "incus" })
+    Pods { w, kube: Kube::new(w, CLUSTER), values: w.file("values", values), helm, client: "incus" }
 }
 
 fn form(pods: &Pods<'_>, parts: &mut Parts) {
@@ -179,11 +179,10 @@ fn end(pods: &Pods<'_>, parts: &mut Parts, kept: &[&str]) {
     });
 }
 
-#[test]
+#[stead_test(engine, exclusive("kubernetes"))]
 fn an_incus_cluster_in_pods() {
-    const TEST: &str = "an_incus_cluster_in_pods";
-    let Some(w) = World::new(TEST, &[IMAGE, "pod"]) else { return };
-    let Some(pods) = kubernetes(&w, TEST, "pod", 1, NESTED) else { return };
+    let w = World::new(&[IMAGE, "pod"]);
+    let pods = kubernetes(&w, "pod", 1, NESTED);
     let mut parts = Parts::new();
     form(&pods, &mut parts);
     parts.run("a pod that is deleted comes back to the instances that had left it", || {
@@ -206,14 +205,10 @@ fn an_incus_cluster_in_pods() {
     w.down(CLUSTER);
 }
 
-#[test]
+#[stead_test(vm, exclusive("kubernetes"), long)]
 fn an_incus_cluster_in_emulated_pods() {
-    const TEST: &str = "an_incus_cluster_in_emulated_pods";
-    if lacks_time(TEST) {
-        return;
-    }
-    let Some(w) = World::new(TEST, &[IMAGE, "pod"]) else { return };
-    let Some(pods) = kubernetes(&w, TEST, "pod", 3, EMULATE) else { return };
+    let w = World::new(&[IMAGE, "pod"]);
+    let pods = kubernetes(&w, "pod", 3, EMULATE);
     let mut parts = Parts::new();
     form(&pods, &mut parts);
     parts.run("without Kubernetes' API members stay, and know each other again after it", || {

@@ -1,12 +1,16 @@
 //! The console, with a stock VNC client and by the protocol itself.
 
-use super::{alone, host::*};
+use super::host::*;
 use crate::common::eventually;
 use std::{
     io::Write as _,
     process::{Command, Stdio},
     thread,
     time::Duration,
+};
+use stead_testkit::{
+    skip::{Skip, skip},
+    stead_test,
 };
 
 /// Text on the screen of a VNC server, as the stock client Net::VNC sees it: each cell's pixels are looked up in the
@@ -97,15 +101,13 @@ fn messages(parts: &[&[u8]]) -> Vec<u8> {
     parts.iter().flat_map(|p| [&(p.len() as u16).to_be_bytes()[..], p].concat()).collect()
 }
 
-#[test]
+#[stead_test(engine, exclusive("one"))]
 fn a_console_for_a_stock_vnc_client() {
-    let _alone = alone();
     let perl = Command::new("perl").args(["-MNet::VNC", "-e", "1"]).output();
     if !perl.is_ok_and(|o| o.status.success()) {
-        println!("SKIP a_console_for_a_stock_vnc_client: perl's Net::VNC is not installed");
-        return;
+        skip(Skip::MissingProgram("libnet-vnc-perl".into()));
     }
-    with_host("a_console_for_a_stock_vnc_client", "one-vnc", "incus", "6.6.0", |host| {
+    with_host("one-vnc", "incus", "6.6.0", |host| {
         host.run(
             &["sh", "-c", "cat >/var/tmp/one/etc/vmm/incus/lxdrc"],
             ":vnc:\n  :command: /bin/sh\n  :width: 640\n  :height: 400\n  :timeout: 6\n",

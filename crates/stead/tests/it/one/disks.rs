@@ -3,7 +3,10 @@
 use super::host::*;
 use crate::common::{World, eventually};
 use std::{collections::BTreeMap, fs, path::Path};
-use stead_testkit::{host::skipped, parts::Parts};
+use stead_testkit::{
+    parts::Parts,
+    skip::{Skip, skip},
+};
 
 /// What the node needs besides its engine: what disks are made with and mapped by, and a small Ceph cluster.
 const PACKAGES: [&str; 8] =
@@ -13,7 +16,7 @@ const CEPH: &str = include_str!("ceph.sh");
 
 /// Builds the node's image from the shipped recipe, with the programs for disks; `None`, after printing the reason,
 /// when the packages are not available.
-pub fn build(w: &World, test: &str, driver: &str) -> Option<String> {
+pub fn build(w: &World, driver: &str) -> String {
     let base = format!("{driver}-node");
     let shown: serde_json::Value = serde_json::from_str(&w.ok(&["image", "show", &base, "--json"])).unwrap();
     let program = shown["paths"]["stead-node"].as_str().unwrap();
@@ -25,11 +28,10 @@ pub fn build(w: &World, test: &str, driver: &str) -> Option<String> {
     let recipe = recipe.replacen("    packages:\n", &format!("    packages:\n{packages}"), 1);
     let built = w.stead(&["image", "build", &w.file(&image, &recipe), "--stead-node", program]);
     if built.code == 1 && built.stderr.contains("mirror cannot be reached") {
-        skipped(test, &format!("image {image} cannot be built: {}", built.stderr.trim()));
-        return None;
+        skip(Skip::Unreachable("the Debian mirror".into()));
     }
     assert!(built.code == 0, "{}\n{}", built.stdout, built.stderr);
-    Some(image)
+    image
 }
 
 /// The nodes: the host in a VM, for network block devices are its kernel's, and one in namespaces that has the Ceph

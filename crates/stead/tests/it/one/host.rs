@@ -10,6 +10,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
     thread,
 };
+use stead_testkit::skip::{Skip, skip};
 
 /// A host: a node with the driver installed as on a host of OpenNebula.
 #[derive(Clone, Copy)]
@@ -218,12 +219,11 @@ impl Host<'_> {
 }
 
 /// An image with a root filesystem that starts in no time: busybox and an init of a few lines.
-pub fn image(w: &World) -> Option<PathBuf> {
+pub fn image(w: &World) -> PathBuf {
     let root = w.state.join("root");
     let busybox = ["/bin/busybox", "/usr/bin/busybox"].iter().find(|p| Path::new(p).exists());
     let Some(busybox) = busybox else {
-        println!("SKIP one: busybox is not installed");
-        return None;
+        skip(Skip::MissingProgram("busybox".into()));
     };
     for directory in ["bin", "sbin", "etc", "proc", "sys", "dev", "run", "tmp", "root", "var"] {
         fs::create_dir_all(root.join(directory)).unwrap();
@@ -242,10 +242,9 @@ pub fn image(w: &World) -> Option<PathBuf> {
     fs::File::create(&image).unwrap().set_len(24 << 20).unwrap();
     let made = Command::new("mkfs.ext4").args(["-qF", "-d"]).arg(&root).arg(&image).status();
     if !made.is_ok_and(|s| s.success()) {
-        println!("SKIP one: mkfs.ext4 is not installed");
-        return None;
+        skip(Skip::MissingProgram("mkfs.ext4".into()));
     }
-    Some(image)
+    image
 }
 
 /// A VM as oned writes it. `more` goes into TEMPLATE.
@@ -275,19 +274,12 @@ pub const NIC: &str = "<NIC><NIC_ID>0</NIC_ID><BRIDGE>onebr0</BRIDGE><MAC>02:00:
 pub const CONTEXT: &str = "<CONTEXT><DISK_ID>1</DISK_ID><TARGET>hda</TARGET></CONTEXT>";
 
 /// A cluster of one node in a namespace with the driver on it.
-pub fn with_host(
-    test: &str,
-    cluster: &'static str,
-    driver: &'static str,
-    version: &str,
-    work: impl Fn(&Host<'_>),
-) {
-    with_machine(test, cluster, driver, version, "backend: namespace", work);
+pub fn with_host(cluster: &'static str, driver: &'static str, version: &str, work: impl Fn(&Host<'_>)) {
+    with_machine(cluster, driver, version, "backend: namespace", work);
 }
 
 /// A cluster of one node on this machine with the driver on it.
 pub fn with_machine(
-    test: &str,
     cluster: &'static str,
     driver: &'static str,
     version: &str,
@@ -295,7 +287,7 @@ pub fn with_machine(
     work: impl Fn(&Host<'_>),
 ) {
     let base = format!("{driver}-node");
-    let Some(w) = World::new(test, &[&base]) else { return };
+    let w = World::new(&[&base]);
     let nodes = format!("nodes: 1\nmachine: {{{machine}}}");
     with_node(&w, cluster, driver, version, &base, &nodes, work);
 }
@@ -310,7 +302,7 @@ pub fn with_node(
     nodes: &str,
     work: impl Fn(&Host<'_>),
 ) {
-    let Some(image) = image(w) else { return };
+    let image = image(w);
     let file = w.file(cluster, &format!("name: {cluster}\nimage: {base}\nengine: {driver}\n{nodes}\n"));
     w.ok(&["up", &file]);
     let host = Host { world: w, cluster, node: "node1", driver, local: false };

@@ -1,20 +1,17 @@
 //! Members of the engine's cluster that die: the others go on deploying while they are a majority, and say who is missing when they
 //! are not.
 
-use super::{alone, host::*};
+use super::host::*;
 use crate::common::{World, eventually};
-use stead_testkit::host::has_time;
+use stead_testkit::{needs::is_long_run, stead_test};
 
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 const DAEMON: &str = "/usr/libexec/incus/incusd";
 
-#[test]
+#[stead_test(engine, exclusive("one"), extended)]
 fn a_member_that_dies_keeps_no_other_from_deploying() {
-    let _alone = alone();
-    let Some(w) = World::new("a_member_that_dies_keeps_no_other_from_deploying", &["incus-node"]) else {
-        return;
-    };
-    let Some(image) = image(&w) else { return };
+    let w = World::new(&["incus-node"]);
+    let image = image(&w);
     let cluster = "one-dead";
     let file = format!(
         "name: {cluster}\nimage: incus-node\nnodes: 3\nengine: incus\nmachine: {{backend: namespace}}\n"
@@ -50,7 +47,7 @@ fn a_member_that_dies_keeps_no_other_from_deploying() {
     // machine it has once not found its new leader in two. Otherwise they are reset, as those of a daemon that has crashed.
     leader.ok(&["nft", "table ip gone { chain in { type filter hook input priority 0; }; }"]);
     signal(leader, "STOP");
-    if !has_time() {
+    if !is_long_run() {
         leader.ok(&["nft", "add rule ip gone in tcp dport 8443 reject with tcp reset"]);
     }
     deployed(2);

@@ -14,21 +14,14 @@ use std::{
     fs,
     ops::Range,
     process::Command,
-    sync::{Mutex, MutexGuard, PoisonError},
     thread,
     time::{Duration, Instant},
 };
 use stead_testkit::{
-    host::{lacks_programs, lacks_time, skipped},
     parts::Parts,
+    skip::{Skip, require_programs, skip},
+    stead_test,
 };
-
-/// One test at a time: loop devices are the kernel's, and the paths behind them are the same on all hosts, so a test
-/// could not tell its own from those of others.
-fn alone() -> MutexGuard<'static, ()> {
-    static LOOPS: Mutex<()> = Mutex::new(());
-    LOOPS.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 fn every_script(host: &Host<'_>) {
     let mut parts = Parts::new();
@@ -38,22 +31,19 @@ fn every_script(host: &Host<'_>) {
     parts.end();
 }
 
-#[test]
+#[stead_test(engine, exclusive("one"))]
 fn every_script_on_incus() {
-    let _alone = alone();
-    with_host("every_script_on_incus", "one-incus", "incus", "6.6.0", every_script);
+    with_host("one-incus", "incus", "6.6.0", every_script);
 }
 
-#[test]
+#[stead_test(engine, exclusive("one"))]
 fn every_script_on_lxd() {
-    let _alone = alone();
-    with_host("every_script_on_lxd", "one-lxd", "lxd", "6.6.0", every_script);
+    with_host("one-lxd", "lxd", "6.6.0", every_script);
 }
 
-#[test]
+#[stead_test(engine, exclusive("one"))]
 fn twenty_vms_at_once_and_broken_ones_among_them() {
-    let _alone = alone();
-    with_host("twenty_vms_at_once_and_broken_ones_among_them", "one-many", "incus", "6.6.0", |host| {
+    with_host("one-many", "incus", "6.6.0", |host| {
         let mut parts = Parts::new();
         let together = parts.run("twenty at once", || twenty_at_once(host));
         for id in MANY {
@@ -168,10 +158,9 @@ fn locks(host: &Host<'_>) {
 }
 
 /// The script is killed at every moment of a deploy. The next one works, and nothing is left of either.
-#[test]
+#[stead_test(engine, exclusive("one"))]
 fn a_deploy_killed_at_any_moment_is_done_over() {
-    let _alone = alone();
-    with_host("a_deploy_killed_at_any_moment_is_done_over", "one-kill", "incus", "6.6.0", |host| {
+    with_host("one-kill", "incus", "6.6.0", |host| {
         host.prepare(7);
         host.ok(&["truncate", "-s", "24M", "/var/lib/one/datastores/0/7/disk.2"]);
         context_disk(host, 7, "A=1\n");
@@ -214,10 +203,9 @@ fn a_deploy_killed_at_any_moment_is_done_over() {
     });
 }
 
-#[test]
+#[stead_test(engine, exclusive("one"))]
 fn instances_of_others_are_imported_and_never_deleted() {
-    let _alone = alone();
-    with_host("instances_of_others_are_imported_and_never_deleted", "one-wild", "incus", "6.6.0", |host| {
+    with_host("one-wild", "incus", "6.6.0", |host| {
         let mut parts = Parts::new();
         parts.run("imported", || imported(host));
         parts.run("with the name of a VM", || {
@@ -296,10 +284,9 @@ fn installed_and_uninstalled(host: &Host<'_>) {
 }
 
 /// Scripts come as oneadmin, by a real sudo with the rule that `stead one check` prints and no other.
-#[test]
+#[stead_test(engine, exclusive("one"))]
 fn oneadmin_runs_scripts_by_sudo() {
-    let _alone = alone();
-    with_host("oneadmin_runs_scripts_by_sudo", "one-sudo", "incus", "6.6.0", |host| {
+    with_host("one-sudo", "incus", "6.6.0", |host| {
         // Not in the image: Debian's package, if it can be had.
         let packages = host.world.state.join("packages");
         fs::create_dir(&packages).unwrap();
@@ -309,8 +296,7 @@ fn oneadmin_runs_scripts_by_sudo() {
             .output();
         let package = fs::read_dir(&packages).unwrap().flatten().next();
         let Some(package) = package.filter(|_| got.is_ok_and(|o| o.status.success())) else {
-            skipped("oneadmin_runs_scripts_by_sudo", "Debian's package sudo cannot be had");
-            return;
+            skip(Skip::Unreachable("the Debian mirror".into()));
         };
         host.put(&package.path(), "/run/sudo.deb");
         host.ok(&["dpkg", "--install", "/run/sudo.deb"]);
@@ -352,45 +338,29 @@ fn oneadmin_runs_scripts_by_sudo() {
 }
 
 /// On a kernel of Debian, with network block devices and ISO 9660, and nodes with the datastores' programs.
-fn disks_of_every_kind(test: &str, cluster: &'static str, driver: &'static str) {
-    if lacks_programs(test, &["qemu-system-x86_64"]) {
-        return;
-    }
-    let Some(w) = World::new(test, &[&format!("{driver}-node")]) else { return };
-    let Some(image) = disks::build(&w, test, driver) else { return };
-    let _alone = alone();
+fn disks_of_every_kind(cluster: &'static str, driver: &'static str) {
+    require_programs(&["qemu-system-x86_64"]);
+    let w = World::new(&[&format!("{driver}-node")]);
+    let image = disks::build(&w, driver);
     with_node(&w, cluster, driver, "6.6.0", &image, disks::NODES, disks::every_kind);
 }
 
-#[test]
+#[stead_test(vm, long)]
 fn disks_of_every_kind_of_datastore_on_incus() {
-    let test = "disks_of_every_kind_of_datastore_on_incus";
     // Seven minutes by emulation. CI has raw disks in namespaces, and logical volumes in the next test but one.
-    if lacks_time(test) {
-        return;
-    }
-    disks_of_every_kind(test, "one-disks", "incus");
+    disks_of_every_kind("one-disks", "incus");
 }
 
-#[test]
+#[stead_test(vm, long)]
 fn disks_of_every_kind_of_datastore_on_lxd() {
-    let test = "disks_of_every_kind_of_datastore_on_lxd";
     // Another quarter of an hour by emulation, for what raw disks show in namespaces: who owns what is on them.
-    if lacks_time(test) {
-        return;
-    }
-    disks_of_every_kind(test, "one-disks-lxd", "lxd");
+    disks_of_every_kind("one-disks-lxd", "lxd");
 }
 
 /// On a kernel of Debian, with cgroup v2 alone and device mapper, which nodes in namespaces do not have here.
-#[test]
+#[stead_test(vm, programs("qemu-system-x86_64"))]
 fn values_of_cgroup_v2_and_logical_volumes_on_a_kernel_of_its_own() {
-    let test = "values_of_cgroup_v2_and_logical_volumes_on_a_kernel_of_its_own";
-    if lacks_programs(test, &["qemu-system-x86_64"]) {
-        return;
-    }
-    let _alone = alone();
-    with_machine(test, "one-qemu", "incus", "6.6.0", "backend: qemu, memory: 1GiB", |host| {
+    with_machine("one-qemu", "incus", "6.6.0", "backend: qemu, memory: 1GiB", |host| {
         host.ok(&["test", "-e", "/sys/fs/cgroup/cgroup.controllers"]);
         host.prepare(7);
         // As the LVM transfer driver leaves a volume: a link to a link to the device.

@@ -1,34 +1,32 @@
 //! Migration between hosts.
 
-use super::{alone, host::*, members};
+use super::{host::*, members};
 use crate::common::World;
 use std::{fs, process::Command, thread, time::Duration};
+use stead_testkit::stead_test;
 
 /// Two hosts with the same datastores; what ssh is between OpenNebula's hosts is here a program of that name that has the
 /// test run the script on the other node.
-#[test]
+#[stead_test(engine, exclusive("one"))]
 fn vms_move_between_members_of_a_cluster() {
-    let test = "vms_move_between_members_of_a_cluster";
-    between(test, [("one-move", "node1"), ("one-move", "node2")], |hosts| {
+    between([("one-move", "node1"), ("one-move", "node2")], |hosts| {
         moves(hosts);
         imported_ones_move(hosts);
         members::another_members_instance(hosts);
     });
 }
 
-#[test]
+#[stead_test(engine, exclusive("one"))]
 fn vms_move_between_hosts_that_share_datastores_only() {
-    let test = "vms_move_between_hosts_that_share_datastores_only";
-    between(test, [("one-move-a", "node1"), ("one-move-b", "node1")], moves);
+    between([("one-move-a", "node1"), ("one-move-b", "node1")], moves);
 }
 
 /// What OpenNebula calls the two hosts.
 pub const NAMES: [&str; 2] = ["host-a", "host-b"];
 
-fn between(test: &str, places: [(&'static str, &'static str); 2], work: impl Fn(&[Host<'_>; 2])) {
-    let _alone = alone();
-    let Some(w) = World::new(test, &["incus-node"]) else { return };
-    let Some(image) = image(&w) else { return };
+fn between(places: [(&'static str, &'static str); 2], work: impl Fn(&[Host<'_>; 2])) {
+    let w = World::new(&["incus-node"]);
+    let image = image(&w);
     let mut clusters: Vec<&str> = places.iter().map(|(cluster, _)| *cluster).collect();
     clusters.dedup();
     let nodes = places.len() / clusters.len();

@@ -7,15 +7,18 @@ use std::{
     path::PathBuf,
     process::{Command, Stdio},
 };
-use stead_testkit::{host::skipped, released::checkout};
+use stead_testkit::{
+    released::checkout,
+    skip::{Skip, skip},
+};
 
 /// A built release: a directory with `stead`, `stead-node` and the image store `state/images`.
 pub struct Release(PathBuf);
 
 impl Release {
     /// Finds or builds the release in `$STEAD_TEST_RELEASES/<commit>`, by default below the user's cache directory.
-    /// Returns `None`, after reporting the test as skipped, if it is not built and the clone lacks the commit.
-    pub fn get(test: &str, commit: &str) -> Option<Self> {
+    /// Skips the test if it is not built and the clone lacks the commit.
+    pub fn get(commit: &str) -> Self {
         let cache = env::var_os("STEAD_TEST_RELEASES").map(PathBuf::from).unwrap_or_else(|| {
             let home = || env::home_dir().unwrap().join(".cache");
             env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from).join("stead-releases")
@@ -27,15 +30,14 @@ impl Release {
         let release = Self(cache.join(commit));
         // The image is the last thing that a build makes.
         if release.images().join("images/incus-node").exists() {
-            return Some(release);
+            return release;
         }
         let found = git().args(["cat-file", "-e", &format!("{commit}^{{commit}}")]).output();
         if !found.is_ok_and(|output| output.status.success()) {
-            skipped(test, &format!("commit {commit} is not in this clone: run `git fetch --unshallow`"));
-            return None;
+            skip(Skip::Other(format!("commit {commit} is not in this clone: run `git fetch --unshallow`")));
         }
         release.build(commit);
-        Some(release)
+        release
     }
 
     pub fn stead(&self) -> PathBuf {

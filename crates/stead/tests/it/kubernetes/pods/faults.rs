@@ -9,8 +9,9 @@ use std::{
     process::{Command, Stdio},
 };
 use stead_testkit::{
-    host::{lacks_root_or_programs, lacks_time},
     parts::Parts,
+    skip::require_programs,
+    stead_test,
     wait::{self, EMULATED},
 };
 
@@ -99,18 +100,15 @@ impl Pods<'_> {
 }
 
 /// A world for a test of `make faults`.
-fn world(test: &str, image: &str) -> Option<World> {
-    if lacks_time(test) {
-        return None;
-    }
-    World::new(test, &[IMAGE, image]).filter(|_| !lacks_root_or_programs(test, &["incus"]))
+fn world(image: &str) -> World {
+    require_programs(&["incus"]);
+    World::new(&[IMAGE, image])
 }
 
-#[test]
+#[stead_test(vm, exclusive("kubernetes"), long)]
 fn pods_serve_and_outlast_faults() {
-    const TEST: &str = "pods_serve_and_outlast_faults";
-    let Some(w) = world(TEST, "pod") else { return };
-    let Some(pods) = kubernetes(&w, TEST, "pod", 1, VALUES) else { return };
+    let w = world("pod");
+    let pods = kubernetes(&w, "pod", 1, VALUES);
     let mut parts = Parts::new();
     form(&pods, &mut parts);
     if !parts.any_failed() {
@@ -401,11 +399,10 @@ fn lose(pods: &Pods<'_>, parts: &mut Parts) {
     });
 }
 
-#[test]
+#[stead_test(vm, exclusive("kubernetes"), long)]
 fn an_lxd_cluster_in_pods_without_volumes() {
-    const TEST: &str = "an_lxd_cluster_in_pods_without_volumes";
-    let Some(w) = world(TEST, "pod-lxd") else { return };
-    let Some(pods) = kubernetes(&w, TEST, "pod-lxd", 1, LXD) else { return };
+    let w = world("pod-lxd");
+    let pods = kubernetes(&w, "pod-lxd", 1, LXD);
     let pods = Pods { client: "lxc", ..pods };
     let mut parts = Parts::new();
     parts.run("a cluster forms although its first pod starts last", || {

@@ -1,0 +1,86 @@
+//! Forwards a TCP connection to an upstream server.
+
+use rustix::net::sockopt;
+use std::{io, time::Duration};
+use tokio::{io::AsyncWriteExt, net::TcpStream};
+
+/// How long a client may keep sending after a graceful close.
+const LINGER: Duration = Duration::from_secs(10);
+
+/// How the client's connection is closed when the upstream connection fails.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnFailure {
+    /// An unreachable upstream resets the client, which then reports a refusal instead of an empty response.
+    Reset,
+    /// The client always sees an orderly close. A reset would end `kubectl port-forward` with all of its other
+    /// connections (kubernetes/kubernetes#111825).
+    CloseGracefully,
+}
+
+/// Copies data in both directions until both are closed. Failures affect only these two peers and are logged.
+pub async fn forward(mut client: TcpStream, upstream: io::Result<TcpStream>, on_failure: OnFailure) {
+    let connected = upstream.is_ok();
+    let copy = async {
+        let mut upstream = upstream?;
+        let _ = (client.set_nodelay(true), upstream.set_nodelay(true));
+        tokio::io::copy_bidirectional(&mut client, &mut upstream).await
+    };
+    let Err(error) = copy.await else { return };
+    tracing::debug!("a forwarded connection failed: {error}");
+    match on_failure {
+        OnFailure::Reset if connected => {}
+        OnFailure::Reset => drop(client.set_zero_linger()),
+        OnFailure::CloseGracefully => close_gracefully(client, LINGER).await,
+    }
+}
+
+/// Closes a connection without a reset, by discarding its input for up to `linger`.
+pub async fn close_gracefully(mut stream: TcpStream, linger: Duration) {
+    let drain = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    let _ = tokio::time::timeout(linger, drain).await;
+}
+
+/// Enables TCP keepalive, so that a peer that vanishes without closing the connection is detected.
+pub fn set_keepalive(stream: &TcpStream, idle: Duration, interval: Duration, probes: u32) -> io::Result<()> {
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, idle)?;
+    sockopt::set_tcp_keepintvl(stream, interval)?;
+    Ok(sockopt::set_tcp_keepcnt(stream, probes)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::{io::AsyncReadExt, net::TcpListener};
+
+    async fn pair() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        (near, listener.accept().await.unwrap().0)
+    }
+
+    #[tokio::test]
+    async fn a_half_closed_connection_still_carries_the_response() {
+        let ((mut client, accepted), (upstream, mut server)) = (pair().await, pair().await);
+        tokio::spawn(forward(accepted, Ok(upstream), OnFailure::Reset));
+        client.write_all(b"request").await.unwrap();
+        client.shutdown().await.unwrap();
+        let mut request = String::new();
+        server.read_to_string(&mut request).await.unwrap();
+        server.write_u8(7).await.unwrap();
+        assert_eq!((request.as_str(), client.read_u8().await.unwrap()), ("request", 7));
+    }
+
+    #[tokio::test]
+    async fn an_unreachable_upstream_resets_or_closes_the_client() {
+        let reset = Err(io::ErrorKind::ConnectionReset);
+        for (on_failure, expected) in [(OnFailure::Reset, reset), (OnFailure::CloseGracefully, Ok(0))] {
+            let (mut client, accepted) = pair().await;
+            tokio::spawn(forward(accepted, Err(io::ErrorKind::ConnectionRefused.into()), on_failure));
+            assert_eq!(client.read(&mut [0]).await.map_err(|error| error.kind()), expected);
+        }
+    }
+}

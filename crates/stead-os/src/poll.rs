@@ -1,0 +1,97 @@
+//! Polls a condition at a fixed interval until it holds or a timeout expires.
+//!
+//! The condition is always checked at least once, and once more at the deadline. A check that is running is never
+//! cancelled, so a check that can hang needs its own timeout.
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Returns the first `Some` from `check`, or `None` after `timeout`.
+pub async fn poll_until<T, F: Future<Output = Option<T>>>(
+    timeout: Duration,
+    interval: Duration,
+    mut check: impl FnMut() -> F,
+) -> Option<T> {
+    let poller = Poller::new(timeout, interval);
+    loop {
+        let value = check().await;
+        if value.is_some() || !poller.wait().await {
+            return value;
+        }
+    }
+}
+
+/// Like [`poll_until`], but blocks the thread.
+pub fn poll_until_blocking<T>(
+    timeout: Duration,
+    interval: Duration,
+    mut check: impl FnMut() -> Option<T>,
+) -> Option<T> {
+    let poller = Poller::new(timeout, interval);
+    loop {
+        let value = check();
+        if value.is_some() || !poller.wait_blocking() {
+            return value;
+        }
+    }
+}
+
+/// The timer behind [`poll_until`], for loops that keep state or report their last error.
+#[derive(Debug, Clone, Copy)]
+pub struct Poller {
+    started: Instant,
+    timeout: Duration,
+    interval: Duration,
+}
+
+impl Poller {
+    /// Starts the timeout now.
+    pub fn new(timeout: Duration, interval: Duration) -> Self {
+        Self { started: Instant::now(), timeout, interval }
+    }
+
+    pub fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Sleeps until the next check is due. Returns `false`, without sleeping, if the timeout has expired.
+    #[must_use]
+    pub async fn wait(&self) -> bool {
+        let Some(delay) = self.next_delay() else { return false };
+        tokio::time::sleep(delay).await;
+        true
+    }
+
+    /// Like [`Poller::wait`], but blocks the thread.
+    #[must_use]
+    pub fn wait_blocking(&self) -> bool {
+        self.next_delay().map(std::thread::sleep).is_some()
+    }
+
+    fn next_delay(&self) -> Option<Duration> {
+        let remaining = self.timeout.saturating_sub(self.elapsed());
+        (!remaining.is_zero()).then(|| remaining.min(self.interval))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_zero_timeout_checks_once() {
+        let mut checks = 0;
+        let value = poll_until_blocking(Duration::ZERO, Duration::MAX, || {
+            checks += 1;
+            None::<()>
+        });
+        assert_eq!((value, checks), (None, 1));
+    }
+
+    #[tokio::test]
+    async fn the_deadline_cuts_the_interval_short_and_checks_again() {
+        let mut values = [None, Some(7)].into_iter();
+        let check = || std::future::ready(values.next().flatten());
+        assert_eq!(poll_until(Duration::from_secs(1), Duration::MAX, check).await, Some(7));
+    }
+}

@@ -1,0 +1,50 @@
+//! Groups the commands of `stead --help` under headings, which clap cannot do.
+
+use clap::{Command, builder::StyledStr};
+use std::fmt::Write;
+
+/// The first command of each group, with its heading. A group runs up to the next one, in the order of `cli`.
+const GROUPS: [(&str, &str); 7] = [
+    ("image", "Getting started"),
+    ("status", "Manage clusters"),
+    ("exec", "Access nodes"),
+    ("graph", "Network labs"),
+    ("machine", "Run nodes in other ways"),
+    ("fleet", "Operate existing Incus and LXD clusters"),
+    ("doctor", "Tools"),
+];
+
+/// Returns the top-level command, which must be built, with a help template that has the groups.
+pub fn with_groups(command: Command) -> Command {
+    let (header, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
+    let visible = || command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    let width = visible().map(|subcommand| subcommand.get_name().len()).max().unwrap_or_default();
+    let mut template = StyledStr::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    for subcommand in visible() {
+        let name = subcommand.get_name();
+        if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| *first == name) {
+            let _ = writeln!(template, "\n{header}{heading}:{header:#}");
+        }
+        let about = subcommand.get_about().map(ToString::to_string).unwrap_or_default();
+        let _ = writeln!(template, "  {literal}{name:<width$}{literal:#}  {about}");
+    }
+    let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}");
+    command.help_template(template)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_heading_appears_and_every_command_fits_on_a_line() {
+        let mut command = crate::command();
+        command.build();
+        let help = with_groups(command).render_help().to_string();
+        let (commands, _) = help.split_once("\nOptions:").unwrap();
+        for (first, heading) in GROUPS {
+            assert!(commands.contains(&format!("\n{heading}:\n  {first} ")), "{help}");
+        }
+        assert_eq!(commands.lines().find(|line| line.chars().count() > 100), None);
+    }
+}
