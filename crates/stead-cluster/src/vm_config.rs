@@ -1,6 +1,6 @@
-//! Firecracker's own config file (`firecracker --config-file`) as a machine file.
+//! Converts a Firecracker configuration file (`firecracker --config-file`) to a machine file.
 //!
-//! Pure. What a machine file has no word for is told, not guessed.
+//! Settings that have no equivalent are reported, not approximated. This module does no I/O.
 
 use crate::ClusterError;
 use serde::Deserialize;
@@ -13,12 +13,12 @@ use stead_model::{
     text,
 };
 
-/// A machine file, and what it lacks.
+/// The result of a conversion.
 #[derive(Debug)]
 pub struct Imported {
-    /// The machine. Its paths are as they were.
+    /// Paths are copied unchanged.
     pub file: MachineFile,
-    /// Fragments for people: what was left out.
+    /// Human-readable descriptions of the settings that were not converted.
     pub left_out: Vec<String>,
 }
 
@@ -62,7 +62,7 @@ struct Entropy {
 #[derive(Deserialize)]
 struct Balloon {
     amount_mib: u64,
-    // Those here always give way to a guest in need, and count nothing.
+    // Ignored: Stead's balloon always deflates on OOM and collects no statistics.
     #[serde(rename = "deflate_on_oom")]
     _deflate_on_oom: Option<bool>,
     #[serde(rename = "stats_polling_interval_s")]
@@ -96,7 +96,7 @@ struct TokenBucket {
     refill_time: u64,
 }
 
-/// One that holds nothing, or is never filled, lets everything pass.
+/// Converts a rate limiter. As in Firecracker, a bucket with zero size or zero refill time is unlimited.
 fn limits(limiter: Option<RateLimiter>) -> Limits {
     let rate = |bucket: Option<TokenBucket>| {
         let TokenBucket { size, one_time_burst, refill_time } = bucket?;
@@ -115,7 +115,7 @@ struct Drive {
     partuuid: Option<String>,
     #[serde(default)]
     is_read_only: Option<bool>,
-    // A guest's flushes always reach the disk.
+    // Ignored: guest flushes always reach the disk.
     #[serde(rename = "cache_type")]
     _cache_type: Option<Value>,
     io_engine: Option<String>,
@@ -136,23 +136,23 @@ struct Interface {
     others: Others,
 }
 
-/// Keys that a machine file has no word for.
+/// Keys that have no equivalent in a machine file.
 type Others = BTreeMap<String, Value>;
 
-/// Words of the kernel's command line that are Firecracker's, and would take its devices from a machine elsewhere.
+/// Firecracker-specific kernel arguments that would hide devices on other backends.
 const FIRECRACKERS: [&str; 1] = ["pci=off"];
-/// The guest's address on its vsock.
+/// The guest's vsock context ID.
 const GUEST_CID: u32 = 3;
-/// Where guests ask for their metadata.
+/// The address of the metadata service.
 const MMDS: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 
 /// 64 TiB: more than Linux can use (`MAXMEM`).
 const MAX_MIB: u64 = 64 << 20;
 
-/// Reads a config file of Firecracker; `name` is for errors.
+/// Converts the Firecracker configuration in `json`. `name` is the file name used in errors.
 ///
 /// # Errors
-/// [`SpecError`] with its line, when it is none.
+/// Fails with the line number if the configuration is invalid.
 pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
     let mut config: VmConfig = text::from_json(name, json)?;
     let mut left_out = Vec::new();
@@ -165,7 +165,7 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
     if let Some(machine) = &config.machine_config {
         (cpus, memory) = (machine.vcpu_count, machine.mem_size_mib);
         if memory > MAX_MIB {
-            let why = format!("{memory} MiB are more than any machine has");
+            let why = format!("{memory} MiB exceeds the maximum memory size");
             return Err(SpecError::about_json(name, json, "mem_size_mib", why));
         }
         leave(" of the machine", &machine.others);
@@ -188,7 +188,7 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
     }
     let given = config.boot_source.boot_args.unwrap_or_default();
     let mut words: Vec<String> = given.split_ascii_whitespace().map(str::to_owned).collect();
-    // Its root device is the first, wherever it stands.
+    // The root device must be the first disk.
     config.drives.sort_by_key(|drive| !drive.is_root_device);
     let mut disks = Vec::new();
     for drive in config.drives {
@@ -197,7 +197,7 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
         let read_only = drive.is_read_only.unwrap_or_default();
         if drive.is_root_device && !words.iter().any(|word| word.starts_with("root=")) {
             let root = drive.partuuid.map_or("/dev/vda".to_owned(), |id| format!("PARTUUID={id}"));
-            // First: what follows a `--` is for the guest's init.
+            // Prepend, because anything after `--` is passed to init.
             words.splice(0..0, [format!("root={root}"), if read_only { "ro" } else { "rw" }.to_owned()]);
         }
         let is_async = drive.io_engine.is_some_and(|engine| engine == "Async");
@@ -211,17 +211,17 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
     }
     if let Some(Vsock { guest_cid, .. }) = config.vsock.as_ref().filter(|vsock| vsock.guest_cid != GUEST_CID)
     {
-        left_out.push(format!("guest_cid {guest_cid} of the vsock: it is {GUEST_CID}"));
+        left_out.push(format!("guest_cid {guest_cid} of the vsock (Stead always uses {GUEST_CID})"));
     }
     if let Some(MmdsConfig { version, ipv4_address }) = config.mmds_config {
-        left_out.push("the content of mmds-config: name its file (`metadata: FILE.json`)".to_owned());
+        left_out.push("the contents of mmds-config (set `metadata: FILE.json`)".to_owned());
         if version.is_none_or(|version| version != "V2") {
-            left_out.push("version V1 of mmds-config: guests need a token".to_owned());
+            left_out.push("version V1 of mmds-config (guests must use a V2 session token)".to_owned());
         }
         left_out.extend(
             ipv4_address
                 .filter(|address| *address != MMDS)
-                .map(|address| format!("ipv4_address {address} of mmds-config: it is {MMDS}")),
+                .map(|address| format!("ipv4_address {address} of mmds-config (Stead always uses {MMDS})")),
         );
     }
     let entropy = config.entropy.map(|entropy| limits(entropy.rate_limiter));
@@ -248,7 +248,7 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
     Ok(Imported { file, left_out })
 }
 
-/// Whether a value differs from what its absence means.
+/// Returns whether a value differs from Firecracker's default.
 fn says_something(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => false,
@@ -259,13 +259,10 @@ fn says_something(value: &Value) -> bool {
     }
 }
 
-/// A machine file's text.
-///
-/// # Errors
-/// It cannot be serialised.
+/// Serializes a machine file as YAML.
 pub fn to_yaml(file: &MachineFile) -> Result<String, ClusterError> {
     serde_saphyr::to_string(file)
-        .map_err(|e| ClusterError::Refused(format!("cannot write a machine file: {e}")))
+        .map_err(|e| ClusterError::Refused(format!("cannot serialize the machine file: {e}")))
 }
 
 #[cfg(test)]
@@ -313,10 +310,10 @@ mod tests {
                 "track_dirty_pages of the machine",
                 "free_page_reporting of the balloon",
                 "socket of drive shared",
-                "guest_cid 7 of the vsock: it is 3",
-                "the content of mmds-config: name its file (`metadata: FILE.json`)",
-                "version V1 of mmds-config: guests need a token",
-                "ipv4_address 169.254.170.2 of mmds-config: it is 169.254.169.254",
+                "guest_cid 7 of the vsock (Stead always uses 3)",
+                "the contents of mmds-config (set `metadata: FILE.json`)",
+                "version V1 of mmds-config (guests must use a V2 session token)",
+                "ipv4_address 169.254.170.2 of mmds-config (Stead always uses 169.254.169.254)",
                 "pci=off of boot_args"
             ]
         );

@@ -1,6 +1,9 @@
-//! Measures the LAN between two pods, whose machines are sockets, against plain TCP: round trips, and frames of 1500 bytes one
-//! way with at most half a megabyte on its way. Shows the processor time of each thread for a megabyte; `lan` is the receiver.
-//! `cargo run --profile release -p stead-pod --example lan`
+//! Benchmarks the LAN between two pods against plain TCP, with sockets in place of machines.
+//!
+//! Measures round-trip time, and one-way throughput of 1500-byte frames with at most 0.5 MB in flight. Also prints each
+//! thread's CPU time per megabyte; the thread `lan` is the receiver.
+//!
+//! Run with `cargo run --profile release -p stead-pod --example lan`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +24,7 @@ use stead_switch::{Server, frame::announced};
 use tokio::sync::watch;
 
 const FRAME_BYTES: usize = 1500;
-/// Frames that are written at once, and how many such batches may be on their way.
+/// Frames per write, and the number of such batches in flight.
 const AT_ONCE: usize = 64;
 const BATCHES: usize = 5;
 const ONE_WAY: Duration = Duration::from_secs(3);
@@ -29,19 +32,19 @@ const ROUND_TRIPS: u32 = 10_000;
 
 type Failed = Box<dyn Error + Send + Sync>;
 
-/// A frame between the machines with these numbers, as it is sent.
+/// Returns a length-prefixed frame from machine `from` to machine `to`.
 fn frame(from: u8, to: u8) -> Vec<u8> {
     let mut frame = vec![0; FRAME_BYTES];
     frame[..12].copy_from_slice(&[2, 0, 0, 0, 0, to, 2, 0, 0, 0, 0, from]);
     [&announced(&frame)[..], &frame].concat()
 }
 
-/// Nanoseconds on a processor, by the name of the thread.
+/// Returns CPU time in nanoseconds by thread name.
 fn busy_ns() -> Result<BTreeMap<String, f64>, Failed> {
     let mut busy = BTreeMap::new();
     for task in fs::read_dir("/proc/self/task")? {
         let task = task?.path();
-        // A thread may end between the two.
+        // The thread may have exited since the directory was listed.
         let (Ok(times), Ok(name)) =
             (fs::read_to_string(task.join("schedstat")), fs::read_to_string(task.join("comm")))
         else {
@@ -61,7 +64,7 @@ fn measure<S: Read + Write + Send + 'static>(what: &str, mut a: S, mut b: S) -> 
         b.write_all(&to_a)?;
         a.read_exact(&mut got)
     };
-    // All addresses are learnt.
+    // Warm up, so that the switches learn both MAC addresses.
     round_trip()?;
     let began = Instant::now();
     (0..ROUND_TRIPS).try_for_each(|_| round_trip())?;
@@ -72,7 +75,7 @@ fn measure<S: Read + Write + Send + 'static>(what: &str, mut a: S, mut b: S) -> 
     (0..BATCHES).try_for_each(|_| arrived.send(()))?;
     let sender = Builder::new().name("sender".to_owned()).spawn(move || {
         let batch = to_b.repeat(AT_ONCE);
-        // Until the receiver has enough.
+        // Runs until the receiver drops the channel.
         may_send.iter().try_for_each(|()| a.write_all(&batch))
     })?;
     let mut batch = vec![0; (FRAME_BYTES + 4) * AT_ONCE];
@@ -90,7 +93,7 @@ fn measure<S: Read + Write + Send + 'static>(what: &str, mut a: S, mut b: S) -> 
     for (thread, ns) in busy {
         let us = (ns - before.get(&thread).copied().unwrap_or_default()) / bytes as f64 * 1e3;
         if us >= 1.0 {
-            println!("    {thread}: {us:.0} µs for a megabyte");
+            println!("    {thread}: {us:.0} µs per megabyte");
         }
     }
     drop(arrived);
@@ -98,7 +101,7 @@ fn measure<S: Read + Write + Send + 'static>(what: &str, mut a: S, mut b: S) -> 
     Ok(())
 }
 
-/// A pod in two threads: its switch, and its tunnels.
+/// Simulates a pod with one thread for its switch and one for its tunnels.
 fn start(
     ca: &ClusterCa,
     name: &str,

@@ -1,6 +1,6 @@
-//! What a pod does for its machine while that runs: its volumes fill up or grow, and its memory runs out.
+//! Monitors a pod's running machine for full volumes, resized volumes and memory pressure.
 //!
-//! Owns the loops and what they report. The numbers are [`crate::volume`]'s and [`crate::memory`]'s.
+//! This module runs the loops and reports events. [`crate::volume`] and [`crate::memory`] compute the sizes.
 
 use crate::{
     error::PodError,
@@ -32,16 +32,13 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Pause between two looks at the machine.
 const GLANCE: Duration = Duration::from_millis(250);
-/// A machine without room tries again every 3 s. One that has not stood still for this long has room.
+/// A machine paused on a full disk retries every 3 s. After this long without a pause, the disk has free space again.
 const ROOM_AGAIN: Duration = Duration::from_secs(10);
-/// Pause between two looks for larger volumes.
 const GROWTH: Duration = Duration::from_secs(15);
-/// Pause between two looks at the pod's memory.
 const MEMORY: Duration = Duration::from_secs(1);
 
-/// A pod's machine, and who is told about it.
+/// The machine to monitor, and the destinations for its events.
 #[derive(Clone, Copy)]
 pub(crate) struct Attendant<'a> {
     pub plan: &'a Plan,
@@ -53,7 +50,7 @@ pub(crate) struct Attendant<'a> {
 }
 
 impl Attendant<'_> {
-    /// Attends to the machine until it ends.
+    /// Monitors the machine until it stops.
     pub async fn until_it_ends(self) {
         tokio::select! {
             () = self.ended() => {}
@@ -63,7 +60,7 @@ impl Attendant<'_> {
         }
     }
 
-    /// Writes a line to the log, and makes an event of it.
+    /// Logs `text` and publishes it as a Kubernetes event.
     fn report(self, reason: &str, text: String, is_trouble: bool) {
         if let Some(kubernetes) = self.kubernetes {
             kubernetes.tell(reason, &text, is_trouble);
@@ -72,7 +69,7 @@ impl Attendant<'_> {
     }
 
     async fn ended(self) {
-        // Files that cannot be read for a moment are no reason to stop it.
+        // A transient error reading the state files does not mean that the machine has stopped.
         while match self.machine.summary() {
             Ok(summary) => matches!(summary.phase, Phase::Starting | Phase::Running),
             Err(e) => !matches!(e, ClusterError::NoMachine(_)),
@@ -81,7 +78,7 @@ impl Attendant<'_> {
         }
     }
 
-    /// Reports volumes that are full, and a machine that stands still for want of room. Never ends.
+    /// Reports when a volume fills up and when it has free space again. Never returns.
     async fn watch_room(self) {
         let mut short_at: Option<Instant> = None;
         loop {
@@ -90,14 +87,14 @@ impl Attendant<'_> {
             if stands {
                 self.view.send_modify(|view| view.stood_still = Some(Instant::now()));
             }
-            // A loop device does not wait: its writes fail.
+            // In nested mode the machine is not paused: writes to the loop device fail instead.
             let is_nested = self.plan.mode == PodMode::Nested;
             if stands || (is_nested && self.disks.iter().any(|disk| volume::is_full(disk))) {
                 if short_at.replace(Instant::now()).is_none() {
                     self.report("VolumeFull", self.no_room(stands), true);
                 }
             } else if short_at.take_if(|at| at.elapsed() > ROOM_AGAIN).is_some() {
-                self.report("VolumeHasRoom", "the node's volumes have room again".to_owned(), false);
+                self.report("VolumeHasRoom", "the node's volumes have free space again".to_owned(), false);
             }
         }
     }
@@ -105,37 +102,37 @@ impl Attendant<'_> {
     fn no_room(self, stands: bool) -> String {
         let full = self.disks.iter().filter(|disk| volume::is_full(disk));
         let full: Vec<String> = full.map(|disk| disk.display().to_string()).collect();
-        // Thin devices, and quotas.
-        let disks = if full.is_empty() { "one of its disks".to_owned() } else { full.join(" and ") };
+        // With thin provisioning or quotas, no volume appears full.
+        let disks = if full.is_empty() { "a disk".to_owned() } else { full.join(" and ") };
         let then = match stands {
-            true => "the node stands still until there is room",
+            true => "the node is paused until space is freed",
             false => "the node cannot write to it",
         };
-        format!("the volume of {disks} is full, and {then}: make the volume larger")
+        format!("the volume that holds {disks} is full, and {then}; expand the volume")
     }
 
-    /// Has the machine's disks grow with their volumes. Never ends.
+    /// Grows the machine's disks when their volumes are expanded. Never returns.
     async fn grow(self) {
         let mut watched: Vec<Growing> = self.disks.iter().flat_map(|disk| Growing::new(disk)).collect();
         loop {
             sleep(GROWTH).await;
             for disk in &mut watched {
-                let told = match disk.look().at("make larger", &disk.path) {
+                let told = match disk.look().at("resize", &disk.path) {
                     Ok(None) => continue,
                     Ok(Some(size)) => {
-                        self.report("DiskGrown", format!("{} has {size} now", disk.path.display()), false);
+                        self.report("DiskGrown", format!("resized {} to {size}", disk.path.display()), false);
                         self.show_size(&disk.path).await
                     }
                     Err(e) => Err(e.into()),
                 };
                 if let Err(e) = told {
-                    (self.say)(format!("its node learns of that when it starts again: {}", chain(&e)));
+                    (self.say)(format!("cannot notify the node of the new disk size, which takes effect at its next restart: {}", chain(&e)));
                 }
             }
         }
     }
 
-    /// Has the node see the present size of a disk.
+    /// Notifies the node that a disk was resized.
     async fn show_size(self, disk: &Path) -> Result<(), PodError> {
         if self.plan.mode == PodMode::Nested {
             return Ok(loops::find(disk)?
@@ -146,7 +143,7 @@ impl Attendant<'_> {
         Ok(self.machine.adjust(&Adjustment { disks: vec![word], ..Adjustment::default() }).await?)
     }
 
-    /// Takes from the machine what the pod's limit cannot hold. Never ends.
+    /// Inflates the balloon to keep the pod under its memory limit, and deflates it when possible. Never returns.
     async fn watch_memory(self) {
         if !self.plan.has_balloon {
             return pending().await;
@@ -164,25 +161,26 @@ impl Attendant<'_> {
             }
             let left = Bytes(memory.0 - wanted.0);
             let (used, limit) = (usage.used.0 >> 20, usage.limit.0 >> 20);
-            let state = format!("memory pressure: the pod uses {used} MiB of its {limit} MiB");
+            let state = format!("memory pressure: the pod uses {used} MiB of its {limit} MiB limit");
             match self.machine.adjust(&Adjustment { balloon: Some(wanted), ..Adjustment::default() }).await {
                 Ok(()) if wanted > taken => {
                     let text = format!(
-                        "{state}: its node is left {} MiB of {} MiB; give the pod more memory, or the node less",
+                        "{state}; reduced the node to {} MiB of {} MiB; raise the pod's memory limit or \
+                         lower the node's memory",
                         left.0 >> 20,
                         memory.0 >> 20
                     );
                     self.report("MemoryPressure", text, true);
                 }
                 Ok(()) => {
-                    self.report("MemoryReturned", format!("the node has {} MiB again", left.0 >> 20), false)
+                    self.report("MemoryReturned", format!("returned memory to the node, which now has {} MiB", left.0 >> 20), false)
                 }
                 Err(e) => {
                     let why = chain(&e);
                     if failed.replace(why.clone()).as_ref() != Some(&why) {
                         self.report(
                             "MemoryPressure",
-                            format!("{state}, and cannot take any from its node: {why}"),
+                            format!("{state}; cannot reclaim memory from the node: {why}"),
                             true,
                         );
                     }
@@ -193,7 +191,7 @@ impl Attendant<'_> {
         }
     }
 
-    /// The machine's memory, and how much of it the pod holds.
+    /// Returns the VM's configured memory and how much of it is resident.
     fn machines_memory(self) -> Option<(Bytes, Bytes)> {
         let summary = self.machine.summary().ok()?;
         let (memory, pid) = summary.memory.zip(summary.pid)?;

@@ -1,4 +1,5 @@
-//! The authority that all pods of a cluster share: they prove themselves to each other by certificates that each makes with it.
+//! The certificate authority shared by all pods of a cluster. Each pod uses it to issue its own certificates for mutual
+//! TLS.
 
 use crate::error::PodError;
 use std::{fs, path::Path};
@@ -7,16 +8,11 @@ use stead_files::{Durability, Lock};
 use stead_model::ClusterName;
 use stead_os::PathContext;
 
-/// Names in its folder: those of a secret of the type `kubernetes.io/tls`.
+/// File names in the CA directory. They match the keys of a `kubernetes.io/tls` Secret.
 const FILES: [&str; 2] = ["tls.crt", "tls.key"];
 
-/// Lock in its folder.
 const LOCK: &str = ".lock";
 
-/// Reads it.
-///
-/// # Errors
-/// The folder has none, or a damaged one.
 fn read(folder: &Path, cluster: &ClusterName) -> Result<ClusterCa, PodError> {
     let read = |name: &str| {
         let path = folder.join(name);
@@ -25,26 +21,25 @@ fn read(folder: &Path, cluster: &ClusterName) -> Result<ClusterCa, PodError> {
     Ok(ClusterCa::from_pem(cluster, &read(FILES[0])?, &read(FILES[1])?)?)
 }
 
-/// Finds it in a folder, or makes it there. Gives whether it did. Pods that share the folder may do so at once.
+/// Loads the CA from `dir`, or creates it there. Also returns whether it was created.
 ///
-/// # Errors
-/// It cannot be written, or is damaged.
+/// Pods that share the directory may call this concurrently.
 pub fn ensure(folder: &Path, cluster: &ClusterName) -> Result<(ClusterCa, bool), PodError> {
-    // The certificate is written last: where it is, all is there.
+    // The certificate is written last, so its presence means that the CA is complete.
     let is_there = || folder.join(FILES[0]).exists();
     if is_there() {
         return Ok((read(folder, cluster)?, false));
     }
-    fs::create_dir_all(folder).at("make", folder)?;
+    fs::create_dir_all(folder).at("create", folder)?;
     let lock = folder.join(LOCK);
     let _lock = Lock::wait(&lock).at("write", &lock)?;
     if is_there() {
         return Ok((read(folder, cluster)?, false));
     }
-    // A crash has left it, or it is somebody's own.
+    // Keep a key without a certificate: it was left by a crash or put there by the user.
     let key = folder.join(FILES[1]);
     if key.exists() {
-        fs::rename(&key, key.with_extension("key.old")).at("move aside", &key)?;
+        fs::rename(&key, key.with_extension("key.old")).at("rename", &key)?;
     }
     let made = new(cluster)?;
     for (name, text) in [(FILES[1], made.key_pem()), (FILES[0], made.certificate_pem().to_owned())] {
@@ -54,10 +49,7 @@ pub fn ensure(folder: &Path, cluster: &ClusterName) -> Result<(ClusterCa, bool),
     Ok((made, true))
 }
 
-/// One that nobody else has, for a pod without peers.
-///
-/// # Errors
-/// There are no random numbers.
+/// Creates a CA in memory.
 pub fn new(cluster: &ClusterName) -> Result<ClusterCa, PodError> {
     Ok(ClusterCa::create(cluster, OffsetDateTime::now_utc())?)
 }
@@ -80,7 +72,7 @@ mod tests {
         assert!(all.iter().all(|(ca, _)| ca.certificate_pem() == all[0].0.certificate_pem()));
         let key = fs::metadata(dir.path().join("authority/tls.key")).unwrap();
         assert_eq!(key.permissions().mode() & 0o077, 0);
-        // A crash between its two files.
+        // Simulate a crash between writing the key and the certificate.
         fs::remove_file(dir.path().join("authority/tls.crt")).unwrap();
         assert!(ensure().1);
         assert_eq!(fs::read_to_string(dir.path().join("authority/tls.key.old")).unwrap(), all[0].0.key_pem());

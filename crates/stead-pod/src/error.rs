@@ -1,4 +1,4 @@
-//! Why a pod does not become a member.
+//! Errors from running a pod.
 
 use crate::lan::LanError;
 use stead_agent::{ClientError, pki::PkiError};
@@ -8,40 +8,34 @@ use stead_model::{Failure, FailureKind};
 use stead_os::PathError;
 use stead_switch::SwitchError;
 
-/// Why a pod does not become a member.
+/// An error that prevents a pod from becoming or remaining a cluster member.
 #[derive(Debug, thiserror::Error)]
 pub enum PodError {
-    /// There can be no such pod.
+    /// The pod's configuration is invalid.
     #[error("{0}")]
     Refused(String),
-    /// Its machine.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// Its agent, or that of a peer.
+    /// A request to the node's agent or a peer's agent failed.
     #[error(transparent)]
     Agent(#[from] ClientError),
-    /// Its certificates.
     #[error(transparent)]
     Pki(#[from] PkiError),
-    /// Its LAN.
     #[error(transparent)]
     Switch(#[from] SwitchError),
-    /// Its network, where that is the kernel's.
+    /// The kernel network could not be set up.
     #[error(transparent)]
     Network(#[from] KernelNetError),
-    /// Its tunnels to peers.
     #[error(transparent)]
     Lan(#[from] LanError),
-    /// Kubernetes.
+    /// A Kubernetes API request failed.
     #[error("cannot {what}")]
     Kubernetes {
-        /// What was tried.
+        /// The action that failed, as a verb phrase.
         what: &'static str,
-        /// Why it failed.
         #[source]
         source: Box<kube::Error>,
     },
-    /// A file or port.
     #[error(transparent)]
     Path(#[from] PathError),
 }
@@ -65,7 +59,8 @@ impl Failure for PodError {
             Self::Switch(source) => source.hint(),
             Self::Kubernetes { source, .. } => match &**source {
                 kube::Error::Api(status) if status.code == 403 => Some(
-                    "the pod's service account lacks a right: the chart `stead` has a Role with all of them"
+                    "the pod's service account lacks a permission; the Role in the `stead` chart lists the \
+                     required ones"
                         .to_owned(),
                 ),
                 _ => None,

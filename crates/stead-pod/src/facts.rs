@@ -1,4 +1,4 @@
-//! What a pod may do, as it finds itself.
+//! Detects the privileges, devices and limits of the current pod.
 
 use crate::memory;
 use rustix::{io::Errno, thread::UnshareFlags};
@@ -11,54 +11,52 @@ use stead_model::Bytes;
 const SYS_ADMIN: u64 = 1 << 21;
 const NET_ADMIN: u64 = 1 << 12;
 
-/// Facts about a pod.
+/// The environment that a pod runs in.
 #[derive(Debug, Clone, Serialize)]
 pub struct Facts {
-    /// Its host name, which has its number.
+    /// The host name, which ends in the pod's ordinal.
     pub hostname: String,
-    /// Whether it may mount, and make namespaces.
+    /// Has CAP_SYS_ADMIN, which is needed to mount and to create namespaces.
     pub is_administrator: bool,
-    /// Whether it may change its network.
+    /// Has CAP_NET_ADMIN.
     pub changes_network: bool,
-    /// Whether it may make cgroups.
+    /// The cgroup file system is writable.
     pub writes_cgroups: bool,
-    /// Whether its users are its own (`hostUsers: false`).
+    /// The pod runs in a user namespace (`hostUsers: false`).
     pub has_own_users: bool,
-    /// The least limit of the cgroups around it, if that is less than the host's memory.
+    /// The lowest memory limit of the enclosing cgroups, if it is below the host's memory.
     pub memory_limit: Option<Bytes>,
-    /// `/dev/kvm`.
+    /// Access to `/dev/kvm`.
     pub kvm: Access,
-    /// `/dev/net/tun`.
+    /// Access to `/dev/net/tun`.
     pub tun: Access,
-    /// What its filter of system calls refuses.
     pub seccomp: Seccomp,
-    /// What it lacks for a network of the kernel's.
+    /// Missing requirements for kernel networking.
     pub network_obstacles: Vec<String>,
-    /// What there is beside it.
     pub host: HostFacts,
 }
 
-/// Whether a device opens, and which layer refuses it.
+/// Whether a device can be opened, and if not, which layer denies access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Access {
-    /// It opens for reading and writing.
+    /// The device can be opened for reading and writing.
     Opens,
-    /// There is no such file.
+    /// The device node does not exist.
     Missing,
-    /// The device cgroup refuses it.
+    /// Denied by the device cgroup.
     Cgroup,
-    /// Its owner and mode refuse this user.
+    /// Denied by the file permissions.
     Mode {
-        /// The group that owns it.
+        /// The group that owns the device node.
         group: u32,
     },
-    /// The kernel has no such device.
+    /// The kernel has no driver for the device.
     NoDriver,
 }
 
 impl Access {
-    /// Tries to open a device.
+    /// Tries to open `device`.
     pub fn of(device: &Path) -> Self {
         let Err(e) = fs::File::options().read(true).write(true).open(device) else { return Self::Opens };
         match (Errno::from_io_error(&e), fs::metadata(device)) {
@@ -70,17 +68,18 @@ impl Access {
     }
 }
 
-/// What a seccomp filter refuses of what a node needs.
+/// The system calls that a node needs and that the pod's seccomp filter blocks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Seccomp {
     /// unshare(2).
     pub refuses_namespaces: bool,
-    /// pivot_root(2). Known only with CAP_SYS_ADMIN, without which the kernel refuses it in the same way.
+    /// pivot_root(2). Detectable only with CAP_SYS_ADMIN, because otherwise the kernel returns the same error as the
+    /// filter.
     pub refuses_new_root: bool,
 }
 
 impl Seccomp {
-    /// Makes calls that change nothing, and that the kernel itself would not answer with EPERM or ENOSYS.
+    /// Makes harmless system calls that return EPERM or ENOSYS only if a filter blocks them.
     #[allow(unsafe_code)]
     fn probe(is_administrator: bool) -> Self {
         let is_refused = |answer| matches!(answer, Err(Errno::PERM | Errno::NOSYS));
@@ -94,7 +93,7 @@ impl Seccomp {
 }
 
 impl Facts {
-    /// Looks around. `state_dir` is where machines are kept.
+    /// Probes the current pod. `state_dir` is the directory that holds machine state.
     pub fn observe(state_dir: &Path) -> Self {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let capabilities = capabilities(&status);
@@ -119,12 +118,12 @@ impl Facts {
     }
 }
 
-/// Whether a `uid_map` is that of a user namespace other than the host's, which has all numbers as they are.
+/// Returns whether a `uid_map` differs from the identity mapping of the initial user namespace.
 fn is_own(map: &str) -> bool {
     !map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
-/// The effective capabilities in `/proc/PID/status`.
+/// Parses the effective capability set from `/proc/PID/status`.
 fn capabilities(status: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     line.and_then(|set| u64::from_str_radix(set.trim(), 16).ok()).unwrap_or(0)

@@ -1,16 +1,19 @@
-//! How a pod is: what Kubernetes asks, each answer apart. Never dead because its peers are away.
+//! Serves the pod's Kubernetes probes and Prometheus metrics. Losing its peers never makes a pod fail its liveness
+//! probe.
 //!
-//! | path | 204 when | else 500 with the reason |
-//! |---|---|---|
-//! | `/startupz` | the engine has answered: as a member, or as one that waits for its peers | it starts |
-//! | `/livez`, `/liveness` | the node's agent answers, or starts, or its machine waits for room on a volume | nothing has been heard of it for a minute |
-//! | `/readyz` | the engine is an online member that has its instances back, or was so until a while ago, or waits for the others to get its version | it is not, and why |
-//! | `/quorumz` | the engine is an online member now | it is not, and why |
+//! Each probe returns 204 on success, or 500 with the reason.
 //!
-//! Kubernetes 1.37 replaces pods of an old version at once when they are not ready, however many: a member that had to wait for the
-//! first of them to come back would go with it, and then the last.
+//! | path | succeeds when |
+//! |---|---|
+//! | `/startupz` | the engine has responded, either as a member or while waiting for its peers |
+//! | `/livez`, `/liveness` | the agent has responded in the last minute, is still starting, or the VM is paused on a full volume |
+//! | `/readyz` | the engine is online with its instances restored, was online recently, or is waiting for its peers to be upgraded |
+//! | `/quorumz` | the engine is an online member right now |
 //!
-//! `/metrics` has the same for Prometheus.
+//! Readiness tolerates a recent loss of quorum because Kubernetes 1.37 replaces all unready pods of an old revision at
+//! the same time. Otherwise a member waiting for the first replaced pod would be replaced too, and then the rest.
+//!
+//! `/metrics` exposes the same information to Prometheus.
 
 use http_body_util::Full;
 use hyper::{Request, Response, StatusCode, body::Bytes, service::service_fn};
@@ -24,45 +27,44 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// An agent that was there answers within moments, unless its machine stands still.
+/// The liveness probe fails if the agent has not responded for this long.
 const SILENCE: Duration = Duration::from_secs(60);
-/// How long a member stays ready that has lost its peers.
+/// How long a member stays ready after losing quorum.
 const PEERS_PATIENCE: Duration = Duration::from_secs(600);
-/// A machine without room tries again every 3 s, and runs for a moment then.
+/// How long a pause counts as current. A machine paused on a full disk resumes briefly every 3 s to retry.
 const STANDSTILL: Duration = Duration::from_secs(5);
-/// Who asks sends a line.
 const REQUEST: Duration = Duration::from_secs(10);
-/// Connections at the same time. Everybody may connect, and each takes a file and a buffer of the pod's.
+/// The port is unauthenticated, and each connection uses a file descriptor and a buffer.
 const CONNECTIONS: usize = 128;
-/// Bytes of a request's head: the least that hyper allows.
+/// The smallest buffer size that hyper accepts.
 const HEAD_BYTES: usize = 8192;
 
-/// What is known of a node.
+/// The most recent observations of the node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct View {
-    /// When its agent answered last; `None` while it has never.
+    /// The time of the agent's last response.
     pub answered: Option<Instant>,
-    /// What its engine was like then.
+    /// The engine status in that response.
     pub engine: Option<EngineStatus>,
-    /// Its engine has once been a member, or waited for peers.
+    /// The engine has been a member or has waited for peers at least once.
     pub has_started: bool,
-    /// When its engine was last seen as an online member.
+    /// The last time that the engine was an online member.
     pub was_online: Option<Instant>,
-    /// Other members may still have its instances: whoever replaces pods one after the other must wait.
+    /// The member's instances may still be on other members, so a rolling update must wait.
     pub is_returning: bool,
-    /// Its engine is of a new version, and waits until the other members have it. They get it only once this pod is ready.
+    /// The engine was upgraded and is waiting for the other members, which are only upgraded once this pod is ready.
     pub awaits_versions: bool,
-    /// When its machine was last seen standing still for want of room on a volume.
+    /// The last time that the machine was seen paused on a full volume.
     pub stood_still: Option<Instant>,
 }
 
 impl View {
-    /// Whether its machine waits for room on a volume.
+    /// Returns whether the machine is paused on a full volume.
     fn stands_still(&self, now: Instant) -> bool {
         self.stood_still.is_some_and(|at| now.saturating_duration_since(at) < STANDSTILL)
     }
 
-    /// Takes an answer of the agent about the engine.
+    /// Records an engine status received from the agent.
     pub fn take(&mut self, engine: EngineStatus, now: Instant) {
         self.answered = Some(now);
         self.has_started |= !matches!(engine.state, EngineState::Starting | EngineState::Failed);
@@ -73,16 +75,14 @@ impl View {
     }
 }
 
-/// What is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Question {
-    /// Has it started?
     Started,
-    /// Would a restart help?
+    /// Fails only if a restart could help.
     Alive,
-    /// Can it serve, or could it if its peers were there?
+    /// The member can serve requests, or could if its peers were available.
     Ready,
-    /// Can it serve?
+    /// The member can serve requests now.
     Quorum,
 }
 
@@ -98,29 +98,26 @@ impl Question {
     }
 }
 
-/// Answers. The error says what is wrong.
-///
-/// # Errors
-/// No.
+/// Evaluates a probe. The error is the reason to report in the response body.
 pub fn judge(question: Question, view: &View, now: Instant) -> Result<(), String> {
-    // A restart makes no room, and loses what the machine waits to write.
+    // Time spent paused does not count: a restart would not free space and would lose pending writes.
     let heard = view.answered.map(|at| view.stood_still.map_or(at, |stood| stood.max(at)));
     let silence = heard.map(|at| now.saturating_duration_since(at));
     match (question, silence) {
         (Question::Ready | Question::Quorum, _) if view.stands_still(now) => {
-            Err("a volume is full: the node stands still until there is room".to_owned())
+            Err("a volume is full; the node is paused until space is freed".to_owned())
         }
-        // What has never answered starts; for how long that may take, the startup probe decides.
+        // An agent that has never responded is still starting. The startup probe limits how long that may take.
         (Question::Alive, None) => Ok(()),
         (Question::Alive, Some(silence)) if silence < SILENCE => Ok(()),
         (_, Some(silence)) if silence >= SILENCE => {
-            Err(format!("the node's agent has not answered for {} s", silence.as_secs()))
+            Err(format!("the node's agent has not responded for {} s", silence.as_secs()))
         }
         (Question::Started, _) if view.has_started => Ok(()),
         (Question::Started | Question::Ready, _) if view.awaits_versions => Ok(()),
         (_, _) => match &view.engine {
             Some(engine) if engine.state == EngineState::Online => match question {
-                Question::Ready if view.is_returning => Err("its instances are on their way back".to_owned()),
+                Question::Ready if view.is_returning => Err("the member's instances are still being restored".to_owned()),
                 _ => Ok(()),
             },
             Some(engine)
@@ -133,19 +130,19 @@ pub fn judge(question: Question, view: &View, now: Instant) -> Result<(), String
                 Ok(())
             }
             Some(engine) => Err(about(engine)),
-            None => Err("the node starts".to_owned()),
+            None => Err("the node is starting".to_owned()),
         },
     }
 }
 
-/// What keeps an engine from serving.
+/// Describes the engine's state for a probe response.
 pub fn about(engine: &EngineStatus) -> String {
     let state = match engine.state {
-        EngineState::Starting => "starts",
-        EngineState::Waiting => "waits for a member through which it can join",
-        EngineState::Forming => "joins its cluster",
+        EngineState::Starting => "is starting",
+        EngineState::Waiting => "is waiting for a member to join through",
+        EngineState::Forming => "is joining the cluster",
         EngineState::Serving | EngineState::Online => "is online",
-        EngineState::Offline => "is a member of a cluster that has no quorum, or cannot be asked",
+        EngineState::Offline => "has no quorum or is not responding",
         EngineState::Evacuated => "is evacuated",
         EngineState::Failed => "has failed",
     };
@@ -153,7 +150,7 @@ pub fn about(engine: &EngineStatus) -> String {
     format!("{} {state}{detail}", engine.kind)
 }
 
-/// Answers for as long as it is not dropped.
+/// Serves probe requests until the future is dropped.
 pub async fn serve(listener: TcpListener, view: watch::Receiver<View>) {
     let mut open = Lobby::new(CONNECTIONS);
     loop {
@@ -176,7 +173,7 @@ pub async fn serve(listener: TcpListener, view: watch::Receiver<View>) {
     }
 }
 
-/// What is known, in the text format of Prometheus.
+/// Renders the metrics in the Prometheus text format.
 fn metrics(view: &View, now: Instant) -> String {
     let mut text = String::new();
     let mut gauge = |name: &str, help: &str, labels: &str, value: f64| {
@@ -191,29 +188,29 @@ fn metrics(view: &View, now: Instant) -> String {
         let holds = judge(question, view, now).is_ok();
         gauge(
             &format!("stead_pod_{name}"),
-            "What the probe of this name says.",
+            "Whether the probe of the same name succeeds.",
             "",
             f64::from(u8::from(holds)),
         );
     }
     let stands = f64::from(u8::from(view.stands_still(now)));
-    gauge("stead_pod_waits_for_room", "Whether the node stands still because a volume is full.", "", stands);
+    gauge("stead_pod_waits_for_room", "Whether the node is paused because a volume is full.", "", stands);
     if let Some(answered) = view.answered {
         let silence = now.saturating_duration_since(answered).as_secs_f64();
-        gauge("stead_agent_silence_seconds", "Time since the node's agent answered.", "", silence);
+        gauge("stead_agent_silence_seconds", "Seconds since the node's agent last responded.", "", silence);
     }
     if let Some(engine) = &view.engine {
         let state = serde_json::to_value(engine.state).unwrap_or_default();
         let version = label_value(engine.version.as_deref().unwrap_or_default());
         let labels = format!("{{kind=\"{}\",version=\"{version}\",state={state}}}", engine.kind);
-        gauge("stead_engine", "The engine, and how far it is.", &labels, 1.0);
+        gauge("stead_engine", "The engine's kind, version and state.", &labels, 1.0);
         let leads = f64::from(u8::from(engine.leads));
-        gauge("stead_engine_leads", "Whether it leads the cluster's database.", "", leads);
+        gauge("stead_engine_leads", "Whether this member is the database leader.", "", leads);
     }
     text
 }
 
-/// Escapes a label value of Prometheus' text format.
+/// Escapes a label value for the Prometheus text format.
 fn label_value(text: &str) -> String {
     text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
@@ -224,7 +221,7 @@ fn answer<B>(request: &Request<B>, view: &View) -> Response<Full<Bytes>> {
         None if path == "/metrics" => (StatusCode::OK, metrics(view, Instant::now())),
         None => (
             StatusCode::NOT_FOUND,
-            "there are /startupz, /livez, /readyz, /quorumz and /metrics\n".to_owned(),
+            "not found; available paths are /startupz, /livez, /readyz, /quorumz and /metrics\n".to_owned(),
         ),
         Some(question) => match judge(question, view, Instant::now()) {
             Ok(()) => (StatusCode::NO_CONTENT, String::new()),
@@ -265,7 +262,7 @@ mod tests {
         probe.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await.unwrap();
         probe.read_to_string(&mut said).await.unwrap();
         assert!(said.contains(" 204 "), "{said}");
-        // It was closed before the probe was read.
+        // The oldest connection was closed before the probe was served.
         let oldest = idle.remove(0).into_std().unwrap();
         assert_eq!(std::io::Read::read(&mut &oldest, &mut [0]).unwrap(), 0);
     }
@@ -280,7 +277,7 @@ mod tests {
         assert_eq!([Started, Alive].map(|question| judge(question, &view, at(3601))), [Ok(()), Ok(())]);
         assert!(judge(Ready, &view, at(3601)).unwrap_err().contains("volume is full"));
         assert!(metrics(&view, at(3601)).contains("stead_pod_waits_for_room 1\n"));
-        // It goes on, and has its minute to answer.
+        // After resuming, the agent has a full minute to respond.
         assert!(judge(Alive, &view, at(3630)).is_ok() && judge(Alive, &view, at(3661)).is_err());
     }
 
@@ -297,7 +294,7 @@ mod tests {
         assert_eq!(all(&view, 1), [false, true, false, false]);
         view.take(engine(EngineState::Online), start);
         assert_eq!(all(&view, 1), [true; 4]);
-        // A neighbour is replaced.
+        // A peer is being replaced.
         view.take(engine(EngineState::Offline), start + Duration::from_secs(60));
         assert_eq!(all(&view, 65), [true, true, true, false]);
         for hour in 1..5 {
@@ -306,7 +303,7 @@ mod tests {
         }
         let text = metrics(&view, start + Duration::from_secs(4 * 3600 + 5));
         assert!(text.contains("stead_pod_ready 0\n") && text.contains("state=\"offline\"} 1\n"), "{text}");
-        // Its machine stands still.
+        // The agent stops responding.
         assert_eq!(all(&view, 5 * 3600), [false; 4]);
     }
 

@@ -1,4 +1,4 @@
-//! The first process of a pod: it passes signals on and takes leave of the dead, as everybody's last parent has to.
+//! A minimal init for the pod: forwards signals to the child and reaps zombies, as PID 1 must.
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use std::{io, process::Command};
@@ -7,7 +7,6 @@ use tokio::{
     sync::mpsc,
 };
 
-/// Signals that are passed on.
 const PASSED_ON: [(SignalKind, Signal); 4] = [
     (SignalKind::terminate(), Signal::TERM),
     (SignalKind::interrupt(), Signal::INT),
@@ -15,27 +14,23 @@ const PASSED_ON: [(SignalKind, Signal); 4] = [
     (SignalKind::quit(), Signal::QUIT),
 ];
 
-/// Whether this process is the first.
 pub fn is_first() -> bool {
     std::process::id() == 1
 }
 
-/// This program with its own arguments.
+/// Returns a command that runs this executable again with the same arguments.
 ///
 /// # Errors
-/// /proc is not mounted.
+/// Fails if /proc is not mounted.
 pub fn again() -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(std::env::args_os().skip(1));
     Ok(command)
 }
 
-/// Runs a command, and gives its exit code once it has ended: 128 and the signal for one that was killed.
-///
-/// # Errors
-/// It cannot be started.
+/// Runs `command` and returns its exit code, or 128 plus the signal number if it was killed.
 pub async fn watch_over(command: &mut Command) -> io::Result<i32> {
-    // Watched before there is anything to miss.
+    // Install the handlers before spawning, so that no signal is missed.
     let mut deaths = signal(SignalKind::child())?;
     let (sender, mut wishes) = mpsc::channel(PASSED_ON.len());
     for (kind, number) in PASSED_ON {

@@ -1,8 +1,7 @@
-//! The Kubernetes that a pod runs in, as far as a pod may ask it: where its peers are, who is a member, whether it was scaled away.
-//! It also gets events.
+//! The pod's Kubernetes API client: discovers peers, records membership, detects scale-down and publishes events.
 //!
-//! Who is a member is noted in a ConfigMap, a key for each. An engine's own list has that, too, but not for a first pod that has lost
-//! its disk while all others are away.
+//! Membership is recorded in a ConfigMap with one key per member. The engine has its own member list, but that is
+//! unavailable to a first pod that has lost its disk while all other pods are down.
 
 use crate::{error::PodError, membership::Say};
 use futures_util::StreamExt as _;
@@ -33,110 +32,105 @@ use stead_model::format::NewerFormat;
 use stead_model::{NodeName, pod::LAN_PORT};
 use tokio::sync::watch;
 
-/// Kubernetes refuses an event with a longer note.
+/// Kubernetes rejects events with a longer note.
 const NOTE_BYTES: usize = 1024;
-/// Label of an EndpointSlice with the name of its Service.
+/// The EndpointSlice label that names the owning Service.
 const SERVICE: &str = "kubernetes.io/service-name";
-/// Who changes objects.
+/// The controller name reported in events.
 const MANAGER: &str = "stead";
-/// The pod's identity, by which its events are found. The chart sets it.
+/// Environment variable with the pod's UID, which links events to the pod. Set by the chart.
 const UID: &str = "POD_UID";
 
-/// The pod's own name. The chart sets it.
+/// Environment variable with the pod's name. Set by the chart.
 const NAME: &str = "POD_NAME";
 
-/// What a member is noted as.
+/// ConfigMap value for a full member.
 const MEMBER: &str = "member";
-/// What one is noted as that is about to be one.
+/// ConfigMap value for a pod that is about to join.
 const JOINS: &str = "joins";
-/// What one is noted as whose instances have moved away until it is back.
+/// ConfigMap value for a member whose instances were evacuated until it returns.
 const EVACUATED: &str = "evacuated";
 
-/// Kubernetes, asked by one of its pods.
+/// A Kubernetes API client that authenticates as the current pod.
 #[derive(Clone)]
 pub struct Kubernetes {
     client: Client,
-    /// Name of the pod's StatefulSet, and of the ConfigMap with its members.
+    /// The name of the pod's StatefulSet, and also of the membership ConfigMap.
     set: String,
     pod: ObjectReference,
     recorder: Recorder,
 }
 
-/// A StatefulSet that was scaled down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fewer {
-    /// How many pods stay.
+    /// The new replica count.
     pub replicas: u32,
-    /// How long the others have from SIGTERM to SIGKILL.
+    /// The termination grace period: the time from SIGTERM to SIGKILL.
     pub period: Duration,
 }
 
-/// What members have noted.
+/// The contents of the membership ConfigMap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Noted(BTreeMap<String, String>);
 
 impl Noted {
-    /// Members other than `name`.
+    /// Returns all members except `name`.
     pub fn others(&self, name: &NodeName) -> Vec<String> {
         self.0.keys().filter(|other| *other != name.as_str()).cloned().collect()
     }
-    /// Checks that this release knows the state that is noted for a member, and may therefore replace it.
-    ///
-    /// # Errors
-    /// A newer release wrote it.
+    /// Fails if a newer release recorded a state for `name` that this release does not recognize and so must not
+    /// overwrite.
     pub fn check(&self, name: &NodeName) -> Result<(), NewerFormat> {
         match self.0.get(name.as_str()).filter(|state| ![JOINS, MEMBER, EVACUATED].contains(&state.as_str()))
         {
             Some(state) => Err(NewerFormat::Content {
-                format: "ConfigMap of members",
+                format: "membership ConfigMap",
                 unknown: format!("unknown state {state:?}"),
             }),
             None => Ok(()),
         }
     }
-    /// Whether this one was a member.
+    /// Returns whether `name` has finished joining.
     pub fn is_member(&self, name: &NodeName) -> bool {
         self.0.get(name.as_str()).is_some_and(|word| word != JOINS)
     }
-    /// Whether this member has left its instances to others for as long as it is away.
+    /// Returns whether the instances of `name` were evacuated to other members.
     pub fn is_evacuated(&self, name: &NodeName) -> bool {
         self.0.get(name.as_str()).is_some_and(|word| word == EVACUATED)
     }
 }
 
-/// What is noted of a member.
+/// The state recorded for a pod in the membership ConfigMap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Note {
-    /// It is about to be one.
     Joins,
-    /// It is one.
     Member,
-    /// It is one, and others have its instances until it is back.
+    /// A member whose instances run on other members until it returns.
     Evacuated,
-    /// It is none.
+    /// Not a member; the key is removed.
     None,
 }
 
 impl Kubernetes {
-    /// Finds it by the service account of the pod `name`, one of a StatefulSet.
+    /// Creates a client from the service account of pod `name`.
     ///
     /// # Errors
-    /// [`PodError::Refused`]: this is no such pod.
+    /// Fails if this process is not running in that pod of a StatefulSet.
     pub fn find(name: &NodeName) -> Result<Self, PodError> {
         let no = |why: String| PodError::Refused(format!("peers.services: {why}"));
         if let Ok(own) = std::env::var(NAME)
             && own != name.as_str()
         {
             return Err(no(format!(
-                "this is pod {own} with the host name of {name}, whose place in the cluster is taken"
+                "pod {own} has the host name {name}, which belongs to another cluster member"
             )));
         }
         let config = Config::incluster()
-            .map_err(|e| no(format!("this pod cannot ask Kubernetes: {}", stead_os::chain(&e))))?;
+            .map_err(|e| no(format!("cannot load the in-cluster Kubernetes configuration: {}", stead_os::chain(&e))))?;
         let namespace = config.default_namespace.clone();
-        let client = Client::try_from(config).map_err(asked("prepare to ask Kubernetes"))?;
+        let client = Client::try_from(config).map_err(asked("create the Kubernetes client"))?;
         let Some((set, _)) = name.as_str().rsplit_once('-') else {
-            return Err(no(format!("{name} is no pod of a StatefulSet: it has no number")));
+            return Err(no(format!("{name} is not a StatefulSet pod: its name has no ordinal")));
         };
         let pod = ObjectReference {
             api_version: Some("v1".to_owned()),
@@ -151,7 +145,8 @@ impl Kubernetes {
         Ok(Self { client, set: set.to_owned(), pod, recorder })
     }
 
-    /// Tells the addresses of the pods of Services, whenever they change. While nobody answers, the last ones stay. Never ends.
+    /// Watches the pod addresses behind `services` and publishes each change to `found`. Keeps the last addresses while
+    /// the API server is unreachable. Never returns.
     pub async fn follow(
         &self,
         services: &[String],
@@ -165,7 +160,7 @@ impl Kubernetes {
         let mut last = None;
         while let Some(change) = changes.next().await {
             let why = change.err().map(|e| {
-                format!("cannot watch the pods of {}: {}", services.join(", "), stead_os::chain(&e))
+                format!("cannot watch the endpoints of {}: {}", services.join(", "), stead_os::chain(&e))
             });
             if let Some(why) = why.as_ref().filter(|_| why != last) {
                 say(why.clone());
@@ -181,23 +176,17 @@ impl Kubernetes {
         }
     }
 
-    /// Who has noted to be a member.
-    ///
-    /// # Errors
-    /// Kubernetes does not answer, or has no such ConfigMap.
+    /// Reads the membership ConfigMap.
     pub async fn noted(&self) -> Result<Noted, PodError> {
         let map = self
             .members()
             .get(&self.set)
             .await
-            .map_err(asked("read who is a member in the ConfigMap of this StatefulSet"))?;
+            .map_err(asked("read the membership ConfigMap of this StatefulSet"))?;
         Ok(Noted(map.data.unwrap_or_default()))
     }
 
-    /// Notes what `member` is.
-    ///
-    /// # Errors
-    /// As [`Self::noted`].
+    /// Records the state of `member` in the membership ConfigMap.
     pub async fn note(&self, member: &NodeName, what: Note) -> Result<(), PodError> {
         let word = match what {
             Note::Joins => Some(JOINS),
@@ -207,20 +196,18 @@ impl Kubernetes {
         };
         let patch = Patch::Merge(json!({ "data": { member.as_str(): word } }));
         let made = self.members().patch(&self.set, &PatchParams::default(), &patch).await;
-        made.map(drop).map_err(asked("note a member in the ConfigMap of this StatefulSet"))
+        made.map(drop).map_err(asked("update the membership ConfigMap of this StatefulSet"))
     }
 
     fn members(&self) -> Api<ConfigMap> {
         Api::default_namespaced(self.client.clone())
     }
 
-    /// What the set wants, if the pod of this number will not come back because it wants fewer. Not so when all of the set is deleted.
-    ///
-    /// # Errors
-    /// Kubernetes does not answer.
+    /// Returns the new size if the StatefulSet was scaled down to exclude ordinal `replica`. Deleting the StatefulSet
+    /// does not count as a scale-down.
     pub async fn scaled_away(&self, replica: u32) -> Result<Option<Fewer>, PodError> {
         let sets: Api<StatefulSet> = Api::default_namespaced(self.client.clone());
-        let set = sets.get_opt(&self.set).await.map_err(asked("read this StatefulSet"))?;
+        let set = sets.get_opt(&self.set).await.map_err(asked("read this pod's StatefulSet"))?;
         let Some(spec) = set.filter(|set| set.metadata.deletion_timestamp.is_none()).and_then(|set| set.spec)
         else {
             return Ok(None);
@@ -228,13 +215,13 @@ impl Kubernetes {
         let replicas = spec.replicas.unwrap_or(1).unsigned_abs();
         let seconds = spec.template.spec.and_then(|pod| pod.termination_grace_period_seconds);
         let period = Duration::from_secs(seconds.unwrap_or_default().unsigned_abs());
-        // None at all are wanted when somebody wants a pause.
+        // Scaling to zero pauses the cluster and keeps its members.
         Ok((replicas > 0 && replica >= replicas).then_some(Fewer { replicas, period }))
     }
 
-    /// Makes an event of the pod, some time. Nothing depends on it.
+    /// Publishes an event for the pod in the background. Failures are ignored.
     pub fn tell(&self, reason: &str, note: &str, is_trouble: bool) {
-        // Events that differ in nothing but their notes would be counted as repetitions of the first.
+        // Make the action unique, or events that differ only in their note would be merged into one series.
         let action =
             format!("{reason}-{:08x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(note) as u32);
         let event = Event {
@@ -249,19 +236,16 @@ impl Kubernetes {
     }
 }
 
-/// Makes a Secret with a cluster's authority, unless there is one. Gives whether it did.
-///
-/// # Errors
-/// This is no pod, or it may not.
+/// Creates the Secret that holds the cluster CA if it does not exist. Returns whether it was created.
 pub async fn ensure_authority(
     secret: &str,
     make: impl FnOnce() -> Result<ClusterCa, PodError>,
 ) -> Result<bool, PodError> {
     let config = Config::incluster()
-        .map_err(|e| PodError::Refused(format!("this is no pod of Kubernetes: {}", stead_os::chain(&e))))?;
+        .map_err(|e| PodError::Refused(format!("not running in a Kubernetes pod: {}", stead_os::chain(&e))))?;
     let secrets: Api<Secret> =
-        Api::default_namespaced(Client::try_from(config).map_err(asked("prepare to ask Kubernetes"))?);
-    if secrets.get_opt(secret).await.map_err(asked("look for the authority's Secret"))?.is_some() {
+        Api::default_namespaced(Client::try_from(config).map_err(asked("create the Kubernetes client"))?);
+    if secrets.get_opt(secret).await.map_err(asked("read the CA Secret"))?.is_some() {
         return Ok(false);
     }
     let made = make()?;
@@ -276,9 +260,9 @@ pub async fn ensure_authority(
     };
     match secrets.create(&PostParams::default(), &new).await {
         Ok(_) => Ok(true),
-        // Somebody else was faster.
+        // Another pod created it first.
         Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(false),
-        Err(e) => Err(asked("make the authority's Secret")(e)),
+        Err(e) => Err(asked("create the CA Secret")(e)),
     }
 }
 
@@ -286,7 +270,7 @@ fn asked(what: &'static str) -> impl Fn(kube::Error) -> PodError {
     move |source| PodError::Kubernetes { what, source: Box::new(source) }
 }
 
-/// One address for each pod: of a pod with two families, the one that more pods have.
+/// Returns one address per pod. For dual-stack pods, prefers the IP family that more pods have.
 fn addresses<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> BTreeSet<SocketAddr> {
     let mut families = [BTreeMap::new(), BTreeMap::new()];
     for endpoint in slices.flat_map(|slice| &slice.endpoints) {

@@ -1,9 +1,8 @@
-//! An engine in a pod: one member of an Incus or LXD cluster in a container, in a virtual machine of its own or on the kernel that
-//! it finds.
+//! Runs one member of an Incus or LXD cluster inside a container, either in a VM or nested on the host's kernel.
 //!
-//! [`run`] observes ([`facts`]), chooses ([`plan`], pure) and then acts. Owns what is particular to a pod: what it may do, its number
-//! among its peers, the LAN between them, how it becomes a member, and its health. Machines are `stead-machine`'s, and how one is made
-//! from an image `stead-cluster`'s.
+//! [`run`] probes the pod ([`facts`]), makes a [`plan`] and applies it. This crate handles everything specific to pods:
+//! privileges, ordinals, the LAN between pods, cluster membership and health probes. Creating and running the machine
+//! is left to `stead-standalone` and `stead-machine`.
 
 mod attend;
 pub mod authority;

@@ -1,4 +1,5 @@
-//! How a pod's node becomes a member, and stays known as one: by one-time tokens of members that answer.
+//! Joins a pod's node to the cluster with a one-time token from a peer, records its membership, and removes it on
+//! scale-down.
 
 use crate::{
     error::PodError,
@@ -27,26 +28,26 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Pause between two looks at the engine.
 const LOOK: Duration = Duration::from_secs(1);
-/// An agent answers at once, unless its host is overloaded.
+/// Generous, to allow for an overloaded host.
 const ANSWER: Duration = Duration::from_secs(10);
-/// How long the first pod waits for the agents of others before it gives up asking whether there is a cluster.
+/// How long pod 0 waits for its peers to report whether a cluster already exists.
 const OTHERS: Duration = Duration::from_secs(600);
 
-/// Pause before a member that could not leave tries again.
 const LEAVE_AGAIN: Duration = Duration::from_secs(10);
-/// How long a pod with an old disk waits for what Kubernetes has noted of it.
+/// How long a pod with an existing disk waits to read the membership ConfigMap.
 const NOTES: Duration = Duration::from_secs(60);
 
-/// Peers by name, with their addresses, as the LAN's tunnels found them.
+/// The peers that have a tunnel to this pod, with their addresses.
 pub type Peers = BTreeMap<NodeName, IpAddr>;
 
-/// Says what a pod does.
+/// Writes a line to the pod's log.
 pub type Say<'a> = &'a (dyn Fn(String) + Send + Sync);
 
-/// The part of the node in forming the cluster, from what members have noted in Kubernetes. Only the first pod ever begins one, and
-/// not while another is noted: its disk may be lost. Waits for as long as Kubernetes does not answer.
+/// Decides whether the node bootstraps or joins the cluster, using the membership ConfigMap.
+///
+/// Only pod 0 ever bootstraps, and only if no other recorded pod can have a cluster, since pod 0 may have lost its
+/// disk. Retries for as long as the API server is unavailable.
 pub async fn role_as_noted(
     replica: u32,
     past: Past,
@@ -61,7 +62,7 @@ pub async fn role_as_noted(
         Past::None => false,
         Past::Unknown => match timeout(NOTES, answer(|| kubernetes.noted())).await {
             Ok(noted) => noted.is_member(name),
-            // A member ignores its role, and one that was about to join must not begin a cluster.
+            // An existing member ignores its role, and a pod that was about to join must not bootstrap.
             Err(_) => return EngineRole::Join,
         },
     };
@@ -71,7 +72,7 @@ pub async fn role_as_noted(
     let mut told = None;
     loop {
         let asked = async {
-            // Whatever this pod was, it is no member without its disk.
+            // Without its disk, this pod is no longer a member.
             kubernetes.note(name, Note::None).await?;
             Ok::<_, PodError>(kubernetes.noted().await?.others(name))
         };
@@ -86,14 +87,15 @@ pub async fn role_as_noted(
                 }
                 let others = match first_role(&others, &states) {
                     Ok(EngineRole::Join) => {
-                        say("another pod is a member already: this pod joins".to_owned());
+                        say("another pod is already a member; joining its cluster".to_owned());
                         return EngineRole::Join;
                     }
                     Ok(role) => return role,
                     Err(unknown) => unknown.join(" and "),
                 };
                 format!(
-                    "this pod's disk is new, and {others} may have a cluster: it is waited for. If that is lost, delete its key in the ConfigMap of this StatefulSet"
+                    "this pod's disk is new; waiting for {others}, which may already have a cluster. If \
+                     such a pod is permanently lost, delete its key from this StatefulSet's ConfigMap"
                 )
             }
             Err(e) => stead_os::chain(&e),
@@ -106,8 +108,12 @@ pub async fn role_as_noted(
     }
 }
 
-/// The part of a first pod with a new disk, from the others that are noted and the states of those that answer. The error has those
-/// that may have a cluster. Pods are noted before they join, so one that is noted may only be waiting for this one. Pure.
+/// Decides the role of pod 0 with a new disk, from the other recorded pods and the states of those that responded.
+///
+/// Pods are recorded before they join, so a recorded pod may just be waiting for pod 0.
+///
+/// # Errors
+/// Returns the pods that may have a cluster if the role cannot be decided yet.
 fn first_role<'n>(
     noted: &'n [String],
     states: &BTreeMap<String, EngineState>,
@@ -120,7 +126,7 @@ fn first_role<'n>(
     if unknown.is_empty() { Ok(EngineRole::Init) } else { Err(unknown) }
 }
 
-/// The answer to a question that is asked until there is one.
+/// Retries a request until it succeeds.
 async fn answer<T>(ask: impl AsyncFn() -> Result<T, PodError>) -> T {
     loop {
         if let Ok(answer) = ask().await {
@@ -130,7 +136,7 @@ async fn answer<T>(ask: impl AsyncFn() -> Result<T, PodError>) -> T {
     }
 }
 
-/// Whether a node with such an engine is a member of a cluster.
+/// Returns whether an engine in this state belongs to a cluster.
 pub fn is_member(state: EngineState) -> bool {
     matches!(
         state,
@@ -138,10 +144,12 @@ pub fn is_member(state: EngineState) -> bool {
     )
 }
 
-/// The part of the node in forming the cluster. Only the first pod ever begins one, and not when another has one: its disk may be lost.
+/// Decides whether the node bootstraps or joins the cluster, by querying its peers.
+///
+/// Only pod 0 ever bootstraps, and only if no peer has a cluster, since pod 0 may have lost its disk.
 ///
 /// # Errors
-/// Others are there, and none says whether it is a member.
+/// Fails if some peers do not report their state in time.
 pub async fn role(
     replica: u32,
     past: Past,
@@ -152,7 +160,7 @@ pub async fn role(
     if replica != 0 {
         return Ok(EngineRole::Join);
     }
-    // A disk with a filesystem may be that of a pod that was killed before it joined.
+    // Only a recorded membership counts: a formatted disk may belong to a pod that was killed before it joined.
     if past == Past::Member {
         return Ok(EngineRole::Init);
     }
@@ -169,7 +177,7 @@ pub async fn role(
             match look(client, name, *address).await {
                 Ok(EngineState::Waiting) => {}
                 Ok(state) if is_member(state) => {
-                    say(format!("{name} is a member already: this pod joins"));
+                    say(format!("{name} is already a member; joining its cluster"));
                     return Ok(EngineRole::Join);
                 }
                 _ => unknown.push(name.to_string()),
@@ -179,14 +187,14 @@ pub async fn role(
             return Ok(EngineRole::Init);
         }
         if Instant::now() > deadline {
-            // A member ignores its role.
+            // An existing member ignores its role, so joining is safe.
             if past == Past::Unknown {
                 return Ok(EngineRole::Join);
             }
-            return Err(format!("{} may have a cluster, and cannot be asked", unknown.join(" and ")));
+            return Err(format!("cannot determine whether a cluster already exists: no response from {}", unknown.join(" and ")));
         }
         if !std::mem::replace(&mut told, true) {
-            say(format!("waits for {}, which may have a cluster already", unknown.join(" and ")));
+            say(format!("waiting for {}, which may already have a cluster", unknown.join(" and ")));
         }
         sleep(LOOK).await;
     }
@@ -197,42 +205,40 @@ async fn look(client: &Client, name: &NodeName, address: IpAddr) -> Result<Engin
     agent.engine().await.map(|engine| engine.state)
 }
 
-/// A pod's member, and what is known about its surroundings.
+/// This pod's cluster member and its connections.
 #[derive(Clone, Copy)]
 pub struct Member<'a> {
-    /// Its agent.
+    /// A client for this pod's agent.
     pub own: &'a Client,
-    /// Its engine's address on the LAN.
+    /// The engine's address on the LAN.
     pub engine: SocketAddr,
-    /// Its pod file says that its disk does not last: whatever it had is gone with the last pod of its name.
+    /// The pod's disk is ephemeral, so this member replaces any earlier member with the same name.
     pub is_ephemeral: bool,
-    /// The others.
     pub peers: &'a watch::Receiver<Peers>,
-    /// Where members are noted.
+    /// `None` outside Kubernetes.
     pub kubernetes: Option<&'a Kubernetes>,
-    /// Tells people.
     pub say: Say<'a>,
 }
 
-/// Watches the engine, and has it join when it waits for that. Never ends.
+/// Watches the engine, and joins the cluster when the engine is ready to. Never returns.
 pub async fn keep(member: Member<'_>, view: &watch::Sender<View>) {
     view.send_modify(|view| view.is_returning = member.kubernetes.is_some());
-    // A join takes minutes where the processor is emulated, and the pod's health is asked for meanwhile.
+    // Run concurrently: a join takes minutes under emulation, and the health probes must stay up to date.
     tokio::join!(watch_engine(member, view), take_part(member, view), versions::watch(member, view));
 }
 
 async fn watch_engine(Member { own, kubernetes, say, .. }: Member<'_>, view: &watch::Sender<View>) {
     let (mut last, mut told_until, mut warned) = (None, None, Vec::new());
     loop {
-        // What the node saw last: its engine is not asked twice.
+        // Use the node's cached status, to avoid querying the engine twice.
         if let Ok(Ok(NodeStatus { engine: Some(mut status), timeline, rescue, unmet, .. })) =
             timeout(ANSWER, own.status()).await
         {
-            // Then the engine does not start, and somebody has to do something.
+            // In rescue mode the engine never starts, and an operator has to intervene.
             if let Some(why) = rescue {
                 (status.state, status.detail) = (EngineState::Failed, Some(why));
             }
-            // The console has it already.
+            // Publish these as events only, because the node already logged them to its console.
             if let Some(kubernetes) = kubernetes {
                 pressure_after(&timeline, &mut told_until)
                     .for_each(|event| kubernetes.tell("MemoryPressure", event, true));
@@ -259,7 +265,7 @@ async fn watch_engine(Member { own, kubernetes, say, .. }: Member<'_>, view: &wa
     }
 }
 
-/// What the node did against a lack of memory since the last look.
+/// Returns the memory pressure events after `reported_until`, and advances it.
 fn pressure_after<'t>(
     timeline: &'t [TimelineEvent],
     told_until: &mut Option<u64>,
@@ -273,7 +279,7 @@ fn pressure_after<'t>(
 async fn take_part(member: Member<'_>, view: &watch::Sender<View>) {
     let Member { own, peers, kubernetes, say, .. } = member;
     let (mut troubles, mut noted_as) = (BTreeMap::new(), None);
-    // It is tried again and again.
+    // Failed steps are retried forever, so log an error only when it changes.
     let mut complain = |about: &NodeName, why: String| {
         if troubles.insert(about.clone(), why.clone()).as_ref() != Some(&why) {
             say(why);
@@ -283,7 +289,8 @@ async fn take_part(member: Member<'_>, view: &watch::Sender<View>) {
         sleep(LOOK).await;
         let Some(state) = view.borrow().engine.as_ref().map(|engine| engine.state) else { continue };
         let is_waiting = state == EngineState::Waiting;
-        // Also before it joins: who is noted in vain costs the first pod a wait, who is not noted could cost the cluster.
+        // Record the pod before it joins. A needless record only delays pod 0, but a missing one could make it
+        // bootstrap a second cluster.
         let note = match state {
             EngineState::Waiting => Some(Note::Joins),
             state => is_member(state).then_some(Note::Member),
@@ -313,7 +320,8 @@ async fn take_part(member: Member<'_>, view: &watch::Sender<View>) {
     }
 }
 
-/// Notes what this pod is. One that was evacuated for a while gets its instances back.
+/// Records this pod's state, first restoring its instances if it was evacuated. Returns `false` if that has to wait for
+/// quorum.
 async fn noted(
     own: &Client,
     state: EngineState,
@@ -327,24 +335,25 @@ async fn noted(
         if state == EngineState::Offline {
             return Ok(false);
         }
-        // Also of one that seems to be online: a restoration that failed leaves it so for a moment, and one that was killed may have.
+        // Restore even if the member appears online: a failed or interrupted restore can leave it in that state.
         let restore = RestoreMemberRequest { member: name.clone(), address: None };
         let through = own.restore_member(&restore).await;
-        through.map_err(|e| format!("cannot take instances back: {}", stead_os::chain(&e)))?;
+        through.map_err(|e| format!("cannot restore evacuated instances: {}", stead_os::chain(&e)))?;
     }
     kubernetes.note(name, note).await.map_err(|e| stead_os::chain(&e))?;
     Ok(true)
 }
 
-/// Joins through a peer; `false` when that is no member itself.
+/// Joins the cluster through `peer`. Returns `false` if the peer is not an online member.
 async fn join(member: Member<'_>, peer: &NodeName, address: IpAddr) -> Result<bool, ClientError> {
     let Member { own, engine, is_ephemeral, say, .. } = member;
     let through = own.beside(peer, SocketAddr::new(address, AGENT_PORT))?;
     if !matches!(through.engine().await?.state, EngineState::Online | EngineState::Evacuated) {
         return Ok(false);
     }
-    say(format!("joins through {peer}"));
-    // Who had a volume may get it back: the cluster's member of this name then has to be removed by hand.
+    say(format!("joining through {peer}"));
+    // Only an ephemeral pod replaces an existing member. A persistent volume may come back, so its member must be
+    // removed manually.
     let asked = JoinTokenRequest {
         member: own.node().clone(),
         address: Some(engine),
@@ -356,21 +365,21 @@ async fn join(member: Member<'_>, peer: &NodeName, address: IpAddr) -> Result<bo
     Ok(true)
 }
 
-/// How a pod's end is prepared.
+/// How a member leaves the cluster when its pod terminates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leave {
-    /// Its instances move to others until it is back.
+    /// Moves its instances to other members until it returns.
     ForAWhile,
-    /// Its instances move to others, and it is no member any more.
+    /// Moves its instances to other members and removes the member.
     ForGood,
 }
 
-/// Has the instances of this pod's member go to others, and for good the member as well.
+/// Evacuates this pod's member, and also removes it if `mode` is [`LeaveMode::Remove`].
 ///
 /// # Errors
-/// No other member answers, or something cannot move. Then all is as it was, or partly moved.
+/// Fails if no other member is online or an instance cannot be moved. Some instances may have moved by then.
 pub async fn leave(own: &Client, engine: SocketAddr, peers: &Peers, how: Leave) -> Result<(), String> {
-    let mut why = "there is no other member".to_owned();
+    let mut why = "no other member is online".to_owned();
     for (peer, address) in peers {
         if !look(own, peer, *address).await.is_ok_and(|state| state == EngineState::Online) {
             continue;
@@ -391,9 +400,11 @@ pub async fn leave(own: &Client, engine: SocketAddr, peers: &Peers, how: Leave) 
     Err(why)
 }
 
-/// Has the member leave a set of which `staying` pods stay, within `patience`; returns whether it has left. Pods that are scaled away
-/// together leave one after the other, the last one first: each takes a vote from the cluster's database. `failed` gets each new reason
-/// why it cannot.
+/// Removes the member after a scale-down to `staying` replicas, retrying until `timeout`. Returns whether it was
+/// removed.
+///
+/// Pods leave one at a time, highest ordinal first, because each removal takes a voter out of the cluster's database.
+/// `on_error` is called whenever the error changes.
 pub async fn leave_for_good(
     own: &Client,
     engine: SocketAddr,
@@ -403,7 +414,7 @@ pub async fn leave_for_good(
 ) -> bool {
     let number = |name: &NodeName| pod::replica(name.as_str());
     let (begun, mut told) = (Instant::now(), None);
-    // One that cannot leave keeps the others back for half of their time only.
+    // Wait at most half the time, so that one stuck pod does not block the others.
     while peers.borrow().keys().any(|peer| number(peer) > number(own.node()))
         && begun.elapsed() < patience / 2
     {
@@ -430,7 +441,7 @@ fn word(state: EngineState) -> &'static str {
         EngineState::Forming => "forming or joining its cluster",
         EngineState::Serving => "serving",
         EngineState::Online => "online",
-        EngineState::Offline => "a member that is too busy to answer, or has no quorum",
+        EngineState::Offline => "offline (overloaded or without quorum)",
         EngineState::Evacuated => "evacuated",
         EngineState::Failed => "failing",
     }
@@ -448,7 +459,7 @@ mod tests {
             first_role(&noted, &noted.iter().cloned().zip(states.to_vec()).collect())
         };
         assert_eq!(first_role(&[], &BTreeMap::new()), Ok(EngineRole::Init));
-        // It has started last.
+        // Pod 0 started last.
         assert_eq!(role(&[Waiting, Waiting]), Ok(EngineRole::Init));
         assert_eq!(role(&[Waiting]), Err(vec!["a-2"]));
         assert_eq!(role(&[Starting, Waiting]), Err(vec!["a-1"]));

@@ -1,8 +1,8 @@
-//! The pod's own memory: a virtual machine does not see the limit of the cgroup that it runs in, and the kernel kills QEMU at that
-//! limit.
+//! Keeps the VM within the pod's cgroup memory limit.
 //!
-//! Near the limit (`memory.high` or `memory.max`) a balloon takes from the node what the pod cannot hold. The node then has less
-//! available, which is what its own steps against memory pressure go by. Does not own those steps: `stead-node` does.
+//! The guest cannot see that limit, and the kernel kills QEMU when it is exceeded. Near the limit (`memory.high` or
+//! `memory.max`), a balloon reclaims memory from the guest. Reacting to the resulting memory pressure inside the guest
+//! is left to `stead-node`.
 
 use std::{
     fs,
@@ -10,35 +10,34 @@ use std::{
 };
 use stead_model::Bytes;
 
-/// What stays free below the limit: QEMU's program, and pages on their way to the disks.
+/// Headroom below the limit for QEMU's code and for pages under writeback.
 const RESERVE: Bytes = Bytes::mib(64);
-/// The balloon changes by multiples of this, so that it does not follow every allocation.
+/// Granularity of the balloon size, so that it does not track every allocation.
 const STEP: Bytes = Bytes::mib(32);
-/// Version 1 has a number near 2^63 for no limit.
+/// cgroup v1 reports "no limit" as a value near 2^63.
 const NO_LIMIT: u64 = 1 << 62;
 
-/// The memory of a cgroup with a limit.
+/// The memory usage of a cgroup that has a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// The limit.
     pub limit: Bytes,
-    /// What the kernel cannot reclaim: all but the page cache.
+    /// Unreclaimable memory: total usage minus the page cache.
     pub used: Bytes,
 }
 
 impl Usage {
-    /// That of the cgroup around this process which has least room; `None` if none has a limit.
+    /// Returns the usage of the enclosing cgroup with the least headroom, or `None` if none has a limit.
     pub fn observe() -> Option<Self> {
         Self::around().into_iter().min_by_key(Self::room)
     }
 
-    /// Those of all cgroups with a limit around this process.
+    /// Returns the usage of every enclosing cgroup that has a limit.
     fn around() -> Vec<Self> {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         Self::read(Path::new("/sys/fs/cgroup"), &own)
     }
 
-    /// The same with the hierarchies at `mount`, for a process whose `/proc/PID/cgroup` is `own`.
+    /// Reads the enclosing cgroups from the hierarchies under `mount`. `own` is the content of `/proc/PID/cgroup`.
     fn read(mount: &Path, own: &str) -> Vec<Self> {
         let group = |line: &str| -> Option<(PathBuf, PathBuf)> {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -50,7 +49,7 @@ impl Usage {
             Some((root.join(path.trim_start_matches('/')), root))
         };
         let groups: Vec<_> = own.lines().filter_map(group).collect();
-        // A container may have its own group mounted as the root: then only that is found.
+        // If a container has its own cgroup mounted as the root, only that one is found.
         let around = groups
             .iter()
             .flat_map(|(group, root)| group.ancestors().take_while(move |at| at.starts_with(root)));
@@ -77,13 +76,15 @@ impl Usage {
         self.limit.0.saturating_sub(self.used.0)
     }
 
-    /// Whether the limit is so near that the machine's share of the usage is worth finding out.
+    /// Returns whether usage is close enough to the limit to consider inflating the balloon.
     pub fn is_near(&self) -> bool {
         self.room() < (self.limit.0 / 8).max(3 * RESERVE.0)
     }
 
-    /// The balloon with which a machine of `memory`, of which `resident` is part of this usage, stays below the limit whatever it does.
-    /// At most half of it: a node with less cannot run its engine. Pure.
+    /// Returns the balloon size that keeps the pod under its limit even if the guest uses all its remaining memory.
+    ///
+    /// `memory` is the VM's size and `resident` is its current share of this usage. The result is at most half of
+    /// `memory`, so that the engine can still run.
     pub fn balloon(&self, memory: Bytes, resident: Bytes) -> Bytes {
         let others = self.used.0.saturating_sub(resident.0);
         let allowed = self.limit.0.saturating_sub(others + RESERVE.0);
@@ -92,17 +93,17 @@ impl Usage {
     }
 }
 
-/// The least limit of the cgroups around this process.
+/// Returns the lowest memory limit of the enclosing cgroups.
 pub fn limit() -> Option<Bytes> {
     Usage::around().iter().map(|usage| usage.limit).min()
 }
 
-/// Whether a balloon of `taken` is to become one of `wanted`. It shrinks only by two steps or more, so that it does not flap. Pure.
+/// Returns whether to resize the balloon. It shrinks only by two steps or more, to avoid flapping.
 pub fn is_worth(taken: Bytes, wanted: Bytes) -> bool {
     wanted > taken || wanted.0 + STEP.0 < taken.0
 }
 
-/// How much of a machine's `memory` is in the pod's, by `/proc/PID/smaps` of its QEMU. Pure.
+/// Returns how much of the guest's `memory` is resident, from the QEMU process's `/proc/PID/smaps`.
 pub fn resident(smaps: &str, memory: Bytes) -> Option<Bytes> {
     let bytes = |line: &str, key: &str| {
         let kib = line.strip_prefix(key)?.split_whitespace().next()?;
@@ -115,7 +116,8 @@ pub fn resident(smaps: &str, memory: Bytes) -> Option<Bytes> {
         } else if let Some(resident) = bytes(line, "Rss:").filter(|_| is_memory) {
             return Some(resident);
         } else {
-            // The line before the size has the rights. Translated code may take as much as the memory.
+            // Check the permissions in the mapping's header line, because the translation cache may be as large as
+            // guest memory.
             is_data = line.split(' ').nth(1).is_some_and(|rights| rights.starts_with("rw-"));
         }
     }
@@ -152,7 +154,7 @@ mod tests {
         assert_eq!(read("0::/pod/own\n"), Some((1000, 500)));
         write("pod/own", &[("memory.high", "900\n")]);
         assert_eq!(read("0::/pod/own\n"), Some((900, 450)));
-        // Version 1, with the container's own group mounted.
+        // cgroup v1, with the container's own cgroup mounted as the root.
         let stat = ("memory.stat", "inactive_file 1\ntotal_inactive_file 100\n");
         write("memory", &[("memory.limit_in_bytes", "700\n"), ("memory.usage_in_bytes", "400\n"), stat]);
         assert_eq!(read("5:cpu:/x\n4:memory:/kubepods/x\n0::/\n"), Some((700, 300)));
@@ -174,7 +176,7 @@ mod tests {
     }
 
     proptest! {
-        /// A machine that uses all that its balloon leaves stays below the limit, and loses no more than it has to.
+        /// The balloon is large enough to keep the pod under its limit, and no larger.
         #[test]
         fn a_balloon_keeps_the_machine_below_the_limit(limit in 512u64..8192, memory in 512u64..8192, others in 0u64..512, share in 0u64..=100) {
             let resident = memory * share / 100;

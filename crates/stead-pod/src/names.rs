@@ -1,5 +1,7 @@
-//! Names of all instances on all pods: each pod's own DNS knows only those that it gave addresses to. The first of the pods that are
-//! there asks for all, and tells the others: so the engine has one question to answer, however many pods there are.
+//! Distributes instance names to the DNS server of every pod.
+//!
+//! Each pod's DNS server knows only its own DHCP leases. The connected pod with the lowest name lists all instances and
+//! writes a hosts file to every node, so the engine answers one query regardless of the number of pods.
 
 use crate::membership::Peers;
 use ipnet::IpNet;
@@ -16,20 +18,19 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Folder of the node in which its DNS finds files with names.
+/// The directory on the node where dnsmasq reads hosts files.
 pub const FOLDER: &str = "/run/lan/hosts";
-/// The file in it.
 const FILE: &str = "instances";
-/// Pause between two questions: each is answered by all members.
+/// Minimum interval between instance listings, each of which involves every member.
 const LOOK: Duration = Duration::from_secs(5);
-/// How much longer than an answer took they are left alone.
+/// The interval grows to this multiple of the last listing's duration.
 const REST: u32 = 5;
-/// An answer that has not come by then is lost: the engine was restarted, or a member that it asked has gone.
+/// A request can hang if the engine restarts or a member disappears.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// A node that has been told is told again after this: it may have been started anew.
+/// An unchanged hosts file is sent again at this interval, in case the node has restarted.
 const REMEMBERS: Duration = Duration::from_secs(60);
 
-/// Keeps the names in the DNS of all nodes up to date, while this pod is the first. Never ends.
+/// Keeps the hosts file on all nodes up to date whenever this pod has the lowest name. Never returns.
 pub async fn follow(own: &Client, lan: &[IpNet], peers: &watch::Receiver<Peers>) {
     let (mut told, mut pause) = (BTreeMap::new(), LOOK);
     loop {
@@ -48,7 +49,7 @@ pub async fn follow(own: &Client, lan: &[IpNet], peers: &watch::Receiver<Peers>)
     }
 }
 
-/// Writes the names to all nodes that do not have them.
+/// Writes the hosts file to every node whose copy may be out of date.
 async fn tell(own: &Client, peers: &Peers, text: &str, told: &mut BTreeMap<NodeName, (String, Instant)>) {
     let others = peers.iter().map(|(peer, address)| own.beside(peer, SocketAddr::new(*address, AGENT_PORT)));
     for node in std::iter::once(Ok(own.clone())).chain(others).flatten() {
@@ -63,7 +64,7 @@ async fn tell(own: &Client, peers: &Peers, text: &str, told: &mut BTreeMap<NodeN
     }
 }
 
-/// What instances are called, in the format of hosts(5).
+/// Formats the instances' LAN addresses as a hosts(5) file.
 fn hosts(instances: &[InstanceStatus], lan: &[IpNet]) -> String {
     let mut text = String::new();
     for instance in instances {
@@ -82,7 +83,7 @@ async fn write(own: &Client, text: &str) -> Result<(), ClientError> {
     header.set_size(text.len() as u64);
     header.set_mode(0o644);
     let made = tar.append_data(&mut header, FILE, text.as_bytes()).and_then(|()| tar.into_inner());
-    // Only memory is written.
+    // Writing to a `Vec` cannot fail.
     let made = made.unwrap_or_default();
     own.put_files(FOLDER, &mut made.as_slice()).await
 }

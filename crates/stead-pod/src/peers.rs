@@ -1,4 +1,4 @@
-//! Where the other pods are: the addresses of names in DNS, such as that of a headless service.
+//! Discovers peers by resolving DNS names, such as that of a headless Service.
 
 use crate::membership::Say;
 use hickory_resolver::{TokioResolver, net::NetError};
@@ -10,10 +10,10 @@ use std::{
 use stead_model::pod::LAN_PORT;
 use tokio::{sync::watch, time::sleep};
 
-/// Pause between two questions. Services change when pods come and go.
 const ASK_EVERY: Duration = Duration::from_secs(2);
 
-/// Asks for the addresses again and again. While the name has none, or nobody answers, the last ones stay. Never ends.
+/// Resolves `names` periodically and publishes changes to `found`. Keeps the last addresses if resolution fails or
+/// returns none. Never returns.
 pub async fn follow(names: &[String], found: &watch::Sender<BTreeSet<SocketAddr>>, say: Say<'_>) {
     let mut last = None;
     loop {
@@ -25,9 +25,9 @@ pub async fn follow(names: &[String], found: &watch::Sender<BTreeSet<SocketAddr>
                         true
                     }
                 });
-                (!unknown.is_empty()).then(|| format!("without an address in DNS: {}", unknown.join(", ")))
+                (!unknown.is_empty()).then(|| format!("no DNS records for {}", unknown.join(", ")))
             }
-            Err(e) => Some(format!("cannot ask for the addresses of {}: {e}", names.join(" and "))),
+            Err(e) => Some(format!("cannot resolve {}: {e}", names.join(" and "))),
         };
         if let Some(why) = why.as_ref().filter(|_| why != last) {
             say(why.clone());
@@ -37,9 +37,9 @@ pub async fn follow(names: &[String], found: &watch::Sender<BTreeSet<SocketAddr>
     }
 }
 
-/// The addresses, and the names that have none.
+/// Returns the resolved addresses, and the names that did not resolve.
 async fn ask(names: &[String]) -> Result<(BTreeSet<SocketAddr>, Vec<&str>), NetError> {
-    // Made anew: nothing is remembered, and a changed /etc/resolv.conf counts.
+    // Use a new resolver each time, to avoid caching and to pick up changes to /etc/resolv.conf.
     let resolver = TokioResolver::builder_tokio()?.build()?;
     let (mut addresses, mut unknown, mut failed) = (BTreeSet::new(), Vec::new(), None);
     for name in names {
@@ -52,17 +52,17 @@ async fn ask(names: &[String]) -> Result<(BTreeSet<SocketAddr>, Vec<&str>), NetE
             }
         }
     }
-    // A resolver that knows some names may ask another for the rest, which need not be there.
+    // Tolerate partial failure: the DNS server may forward unknown names to an upstream that is unreachable.
     match failed {
         Some(e) if addresses.is_empty() => Err(e),
         _ => Ok((addresses, unknown)),
     }
 }
 
-/// Whether an address is this pod's own.
+/// Returns whether `address` belongs to this pod.
 pub fn is_own(address: IpAddr) -> bool {
     let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    // Sends nothing: the kernel only chooses the way there.
+    // Connecting a UDP socket sends nothing. It only selects the route and source address.
     let chosen = UdpSocket::bind(any).and_then(|socket| {
         socket.connect((address, LAN_PORT))?;
         socket.local_addr()

@@ -1,4 +1,4 @@
-//! What a pod becomes: chosen from its file, its number, and what it may do. Pure.
+//! Plans a pod's mode, memory and addresses from its pod file, ordinal and privileges. This module does no I/O.
 
 use crate::{
     error::PodError,
@@ -26,67 +26,66 @@ use stead_model::{
     recipe::{Onboot, Restart, Scalar, Service, SystemSpec},
 };
 
-/// Serials by which an image finds its disks.
+/// The serials that the image expects for its two disks.
 pub const SERIALS: [&str; 2] = ["data", "storage"];
-/// Addresses that a pod gives to its instances, at least.
+/// Minimum size of a pod's DHCP range.
 const LEAST_LEASES: u32 = 16;
-/// Seconds without a heartbeat after which an emulated member counts as offline; the engines' own value is 20.
+/// `cluster.offline_threshold` in seconds for emulated members. The engines' default is 20.
 const EMULATED_SILENCE: &str = "90";
-/// Networks in which no LAN can be.
+/// Networks that the LAN must not overlap.
 const TAKEN: [(Ipv4Net, &str); 5] = [
-    (Ipv4Net::new_assert(uplink::GATEWAY, uplink::ADDRESS.1), "the node's way out"),
+    (Ipv4Net::new_assert(uplink::GATEWAY, uplink::ADDRESS.1), "which is the node's egress network"),
     (Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 8), "which is reserved"),
-    (Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 8), "the loopback"),
+    (Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 8), "which is the loopback network"),
     (Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16), "which is link-local"),
     (Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 3), "which is multicast or reserved"),
 ];
-/// What QEMU and the pod's own processes take besides the machine's memory and its translated code, with the balloon's reserve.
+/// Memory for QEMU and the pod's own processes, including the balloon's reserve. Excludes guest memory and the
+/// translation cache.
 const BESIDES: Bytes = Bytes::mib(192);
-/// With less no engine runs.
+/// The minimum that an engine needs.
 const LEAST_MEMORY: Bytes = Bytes::mib(256);
-/// The upper half of a wide network has as many shares for pods. The last has the broadcast address, and is nobody's.
+/// Number of DHCP ranges that the upper half of a large LAN is divided into. The last one contains the broadcast
+/// address and is unused.
 pub(crate) const PODS: u32 = 512;
 
-/// A pod, with every choice made.
+/// The resolved configuration of a pod.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Plan {
-    /// The member's name.
+    /// The cluster member name.
     pub name: NodeName,
-    /// Its number among its peers, from 0.
+    /// The pod's zero-based ordinal.
     pub replica: u32,
-    /// Its cluster.
     pub cluster: ClusterName,
-    /// The image of its node.
     pub image: ImageName,
-    /// How the node runs. Never `auto`.
+    /// Never `auto`.
     pub mode: PodMode,
-    /// The modes before it, and what the pod lacks for each.
+    /// Preferred modes that were rejected, with the reasons.
     pub passed_over: Vec<PassedOver>,
-    /// What works less well in this pod than the mode could.
+    /// Warnings about limitations of the chosen mode in this pod.
     pub drawbacks: Vec<String>,
-    /// Memory of its node.
     pub memory: Memory,
-    /// Whether its machine has a balloon, by which it is kept below the pod's memory limit.
+    /// Whether the VM gets a balloon device to keep it under the pod's memory limit.
     pub has_balloon: bool,
-    /// Its address on the LAN.
+    /// The node's IPv4 address on the LAN.
     pub address: Ipv4Net,
-    /// The same in IPv6. The network is made from the cluster's name.
+    /// The node's IPv6 address on the LAN. The prefix is derived from the cluster name.
     pub address_v6: Ipv6Net,
-    /// The first and the last address that its instances get.
+    /// The first and last address of this pod's DHCP range.
     pub leases: [Ipv4Addr; 2],
-    /// The engine's port, and that of its agent: the pod's own lead to them.
+    /// The engine port and the agent port. The same ports of the pod are forwarded to them.
     pub ports: [u16; 2],
 }
 
-/// Where a machine without taps publishes its engine. The pod's own port leads there by a relay, which ends no connection by a reset.
+/// Where a machine with user-mode networking publishes its engine port. A relay forwards the pod's port here, so that
+/// clients never see a connection reset.
 pub(crate) const BEHIND_RELAY: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8486);
 
-/// A mode that a pod does not allow.
+/// A mode that the pod cannot use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PassedOver {
-    /// Which.
     pub mode: PodMode,
-    /// What the pod lacks for it.
+    /// The unmet requirements.
     pub lacks: Vec<String>,
 }
 
@@ -96,20 +95,20 @@ impl fmt::Display for PassedOver {
     }
 }
 
-/// Chooses.
+/// Plans the pod.
 ///
 /// # Errors
-/// [`PodError::Refused`]: the pod does not allow what its file says, or the LAN has no room for it.
+/// Fails if the pod cannot use the requested mode, or if the LAN is invalid or too small for this ordinal.
 pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, PodError> {
     let name = NodeName::new(&facts.hostname)
-        .map_err(|e| PodError::Refused(format!("the pod's host name is no member's name: {e}")))?;
+        .map_err(|e| PodError::Refused(format!("the pod's host name is not a valid member name: {e}")))?;
     let replica = match (pod::replica(&facts.hostname), &file.peers) {
-        // It is alone.
+        // A pod without peers is always pod 0.
         (_, None) => 0,
         (Some(number), Some(_)) => number,
         (None, Some(_)) => {
             return Err(PodError::Refused(format!(
-                "peers: the host name {name} has no number, by which pods know their places: call them {name}-0, {name}-1 and so on"
+                "peers: the host name {name} has no ordinal; name the pods {name}-0, {name}-1 and so on"
             )));
         }
     };
@@ -117,7 +116,7 @@ pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, Pod
         |other: &Ipv4Net| other.contains(&file.lan.network()) || file.lan.contains(&other.network());
     if let Some((taken, by)) = TAKEN.iter().find(|(other, _)| overlaps(other)) {
         return Err(PodError::Refused(format!(
-            "lan: {} overlaps with {}, {by}: write another one",
+            "lan: {} overlaps with {}, {by}; choose another subnet",
             file.lan,
             taken.trunc()
         )));
@@ -125,9 +124,9 @@ pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, Pod
     let (address, leases) = addresses(file.lan, replica).ok_or_else(|| {
         let room = (0..=PODS).take_while(|n| addresses(file.lan, *n).is_some()).count();
         let fix =
-            if replica + 1 < PODS { "write a wider one" } else { "no network has room for more than 511" };
+            if replica + 1 < PODS { "use a larger subnet" } else { "the maximum is 511 pods" };
         PodError::Refused(format!(
-            "lan: {} has room for {room} pods, and {name} is number {}: {fix}",
+            "lan: {} fits only {room} pods, but {name} is pod number {}; {fix}",
             file.lan,
             replica + 1
         ))
@@ -150,7 +149,7 @@ pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, Pod
     })
 }
 
-/// The mode, and those before it with what they lack.
+/// Returns the first usable mode, and the modes that were rejected before it.
 fn choose(wanted: PodMode, facts: &Facts) -> Result<(PodMode, Vec<PassedOver>), PodError> {
     let mut passed_over = Vec::new();
     let candidates = match wanted {
@@ -165,28 +164,28 @@ fn choose(wanted: PodMode, facts: &Facts) -> Result<(PodMode, Vec<PassedOver>), 
         passed_over.push(PassedOver { mode, lacks });
     }
     let why: Vec<String> = passed_over.iter().map(PassedOver::to_string).collect();
-    Err(PodError::Refused(format!("this pod cannot hold a node: {}", why.join("; "))))
+    Err(PodError::Refused(format!("cannot run a node in this pod: {}", why.join("; "))))
 }
 
-/// The node's memory. A share is of the pod's limit, and leaves room for what runs the node.
+/// Resolves the node's memory. A percentage refers to the pod's limit, and is capped to leave memory for QEMU.
 fn memory(wanted: Memory, mode: PodMode, limit: Option<Bytes>) -> Memory {
     let (Memory::Percent(_), Some(limit)) = (wanted, limit) else { return wanted };
     let room_mib = limit.0.saturating_sub(BESIDES.0) >> 20;
     let fits = match mode {
         PodMode::Nested => limit,
-        // Translated code takes up to a quarter as much as the memory.
+        // The translation cache can grow to a quarter of guest memory.
         _ if mode.is_emulated() => Bytes::mib(room_mib * 4 / 5),
         _ => Bytes::mib(room_mib),
     };
     Memory::Amount(wanted.of(limit).min(fits).max(LEAST_MEMORY))
 }
 
-/// The address of a pod, and those for its instances: pods are in the lower half of the LAN, instances in the upper.
+/// Returns a pod's address and DHCP range. Pods use the lower half of the LAN, and instances the upper half.
 fn addresses(lan: Ipv4Net, replica: u32) -> Option<(Ipv4Net, [Ipv4Addr; 2])> {
     let (first, half) = (u32::from(lan.network()), 1u32 << (31 - lan.prefix_len()));
     let share = (half / PODS).max(LEAST_LEASES);
     let begin = half.checked_add(replica.checked_mul(share)?)?;
-    // The last address is everybody's.
+    // Exclude the broadcast address.
     if begin.checked_add(share)? >= 2 * half || replica + 1 >= half {
         return None;
     }
@@ -194,7 +193,7 @@ fn addresses(lan: Ipv4Net, replica: u32) -> Option<(Ipv4Net, [Ipv4Addr; 2])> {
     Some((Ipv4Net::new(at(replica + 1), lan.prefix_len()).ok()?, [at(begin), at(begin + share - 1)]))
 }
 
-/// The address of a pod in a private network (RFC 4193) that all pods of its cluster know without asking.
+/// Returns a pod's unique local address (RFC 4193). Every pod derives the same prefix from the cluster name.
 fn address_v6(cluster: &ClusterName, replica: u32) -> Ipv6Net {
     let digest = Sha256::digest(cluster.as_str());
     let mut octets = [0; 16];
@@ -204,20 +203,19 @@ fn address_v6(cluster: &ClusterName, replica: u32) -> Ipv6Net {
     Ipv6Net::new_assert(octets.into(), 64)
 }
 
-/// What the node's second interface is plugged into.
+/// The backend of the node's LAN interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Lan {
-    /// The pod's own switch, whose tunnels lead to others.
+    /// The pod's userspace switch, which has tunnels to the other pods.
     Switch(PathBuf),
-    /// The kernel's bridge.
+    /// A kernel bridge.
     Kernel {
-        /// Its MTU.
         mtu: u16,
     },
 }
 
 impl Plan {
-    /// Its machine.
+    /// Returns the machine file for the pod's node.
     pub fn machine(&self, file: &PodFile, lan: &Lan, volumes: [PathBuf; 2]) -> MachineFile {
         let (way, kind, mtu) = match lan {
             Lan::Switch(socket) => (NicKind::User, NicKind::Switch(socket.clone()), None),
@@ -245,7 +243,7 @@ impl Plan {
             memory: Some(self.memory),
             disks: volumes.map(|path| DiskWord { path, ..DiskWord::default() }).to_vec(),
             nics: Some(vec![way, lan]),
-            // The kernel's rules lead to taps.
+            // With taps, the kernel's NAT rules forward the ports.
             publish: if has_taps { Vec::new() } else { published },
             grace: Some(file.grace),
             balloon: self.has_balloon.then_some(Bytes(0)),
@@ -253,7 +251,7 @@ impl Plan {
         }
     }
 
-    /// Its part in the engine's cluster.
+    /// Returns the node's engine configuration.
     pub fn engine(&self, file: &PodFile, facts: &EngineFacts, role: EngineRole) -> EngineSpec {
         EngineSpec {
             kind: facts.kind,
@@ -267,7 +265,7 @@ impl Plan {
         }
     }
 
-    /// The engine's settings. Members that are emulated may be slow to answer, and are not to be taken for lost.
+    /// Returns the engine's preseed. Emulated members can be slow to respond, so they get a higher offline threshold.
     fn preseed(&self, file: &PodFile) -> Value {
         let mut settings = file.preseed();
         if self.mode.is_emulated() && settings.pointer("/config/cluster.offline_threshold").is_none() {
@@ -276,12 +274,12 @@ impl Plan {
         settings
     }
 
-    /// Its addresses on the LAN.
+    /// Returns the node's addresses on the LAN.
     pub fn addresses(&self) -> Vec<IpNet> {
         vec![self.address.into(), self.address_v6.into()]
     }
 
-    /// What the node does for its instances: addresses, names, a way out, and the way from the pod's port to the engine.
+    /// Returns the node's network services: DHCP, DNS and NAT for instances, and port forwarding to the engine.
     pub fn system(&self, bridge: &str) -> SystemSpec {
         let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let onboot = |name: &str, command: Vec<String>| Onboot {
@@ -307,7 +305,7 @@ impl Plan {
              --enable-ra --dhcp-range={},ra-only --ra-param={bridge},0,0 \
              --domain={cluster} --local=/{cluster}/ --expand-hosts --no-hosts --hostsdir={} --log-facility=-",
             self.address.netmask(),
-            // Without a router: that of the first family leads out.
+            // No IPv6 default route is advertised, because egress is IPv4 only.
             self.address_v6.network(),
             names::FOLDER,
         );
@@ -401,7 +399,7 @@ mod tests {
         assert_eq!((mtus(1380), mtus(8930)), (vec![Some(1450), Some(1380)], vec![None, Some(8930)]));
     }
 
-    /// docs/pod.md and the chart have these numbers.
+    /// Keep these numbers in sync with docs/pod.md and the chart.
     #[test]
     fn a_lan_has_room_for_so_many_pods() {
         for (prefix, room) in [(24, 7), (22, 31), (20, 127), (19, 255), (18, 511), (16, 511), (8, 511)] {
@@ -409,13 +407,13 @@ mod tests {
             let pod = |number| plan(&file, &facts(&format!("stead-{number}")), "incus-node".parse().unwrap());
             assert_eq!(pod(room - 1).unwrap().replica, room - 1);
             let said = pod(room).unwrap_err().to_string();
-            assert!(said.contains(&format!("room for {room} pods")), "{said}");
-            assert_eq!(said.contains("wider"), room < 511, "{said}");
+            assert!(said.contains(&format!("fits only {room} pods")), "{said}");
+            assert_eq!(said.contains("larger"), room < 511, "{said}");
         }
     }
 
     proptest! {
-        /// No two pods share an address, nor do their instances, and all are on the LAN.
+        /// Pod addresses and DHCP ranges never overlap, and all are inside the LAN.
         #[test]
         fn addresses_are_their_pods_own(network: u32, prefix in 8u8..=24, a in 0u32..600, b in 0u32..600) {
             let lan = Ipv4Net::new(network.into(), prefix).unwrap().trunc();

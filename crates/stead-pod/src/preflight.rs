@@ -1,38 +1,40 @@
-//! What a pod lacks for a mode: which layer refuses, and the fix. Pure.
+//! Lists the requirements of a mode that a pod does not meet, naming the layer that blocks each one and the fix. This
+//! module does no I/O.
 //!
-//! Sources of the versions: opencontainers/runc#3468 and #4555, containers/crun#916 and #1637, containerd/containerd#11078.
+//! The runtime versions in the messages come from opencontainers/runc#3468 and #4555, containers/crun#916 and #1637,
+//! and containerd/containerd#11078.
 
 use crate::facts::{Access, Facts};
 use stead_machine::backend;
 use stead_model::{cluster::Backend, pod::PodMode};
 
-/// How a device comes to belong to the pod's user.
+/// The fix that makes the pod's user the owner of its devices.
 pub(crate) const OWNERSHIP: &str = "set device_ownership_from_security_context = true in containerd or CRI-O";
 
-/// What runs the node: whatever gets ports of the pod into it.
+/// Returns the backend for `mode`. It must support forwarding the pod's ports to the node.
 pub(crate) fn backend_of(mode: PodMode) -> Option<Backend> {
     let has_kernel = mode != PodMode::Nested;
     backend::ALL.iter().copied().find(|one| one.has_kernel() == has_kernel && backend::has_way_in(*one))
 }
 
-/// What a pod lacks for a mode, each with its fix.
+/// Returns the unmet requirements of `mode`, each with its fix.
 pub(crate) fn lacks(mode: PodMode, facts: &Facts) -> Vec<String> {
     let Some(backend) = backend_of(mode) else {
-        return vec!["this stead has no backend for it".to_owned()];
+        return vec!["this build of Stead has no backend for this mode".to_owned()];
     };
     if mode == PodMode::Nested {
-        // What the backend misses follows from a refusal.
+        // Report only the root cause if there is one, because the backend's own checks fail as a result of it.
         return nested(facts)
             .map_or_else(|| backend::obstacles(backend, &facts.host), |why| vec![why.to_owned()]);
     }
     let programs = backend::tools(backend).iter().filter(|tool| !facts.host.has(tool.name));
-    let mut lacks: Vec<String> = programs.map(|tool| format!("{} is not in the image", tool.name)).collect();
+    let mut lacks: Vec<String> = programs.map(|tool| format!("{} is not installed in the container image", tool.name)).collect();
     if !mode.is_emulated() {
         lacks.extend(kvm(facts));
     }
     if mode.has_taps() {
         if !facts.changes_network {
-            lacks.push("the pod lacks the capability NET_ADMIN: run it as root and add that".to_owned());
+            lacks.push("the pod lacks the NET_ADMIN capability; run it as root and add the capability".to_owned());
         }
         lacks.extend(tun(facts.tun));
         lacks.extend(facts.network_obstacles.iter().cloned());
@@ -40,29 +42,32 @@ pub(crate) fn lacks(mode: PodMode, facts: &Facts) -> Vec<String> {
     lacks
 }
 
-/// What works less well in a mode that the pod allows.
+/// Returns warnings for a mode that is usable but degraded in this pod.
 pub(crate) fn drawbacks(mode: PodMode, facts: &Facts) -> Vec<String> {
     let has_passt = matches!(mode, PodMode::Vm | PodMode::Emulate);
-    let why = "seccomp refuses passt its user namespace, as the default profiles of Docker, containerd and CRI-O do: the node gets QEMU's own \
-               network, which is slower and has no IPv6; the seccomp profile Unconfined allows passt";
+    let why = "seccomp blocks the user namespace that passt needs, as the default profiles of Docker, containerd and \
+     CRI-O do; falling back to QEMU's user networking, which is slower and has no IPv6; set the seccomp \
+     profile to Unconfined to use passt";
     Vec::from_iter((has_passt && facts.seccomp.refuses_namespaces).then(|| why.to_owned()))
 }
 
-/// The outermost layer that refuses a node on the pod's own kernel.
+/// Returns the outermost restriction that prevents nested mode.
 fn nested(facts: &Facts) -> Option<&'static str> {
     if facts.has_own_users {
         Some(
-            "the pod has a user namespace (hostUsers: false), in which the kernel mounts no disk and no squashfs: use a privileged pod with the host's users",
+            "the pod runs in a user namespace (hostUsers: false), where disks and squashfs cannot be \
+             mounted; use a privileged pod with hostUsers: true",
         )
     } else if !facts.is_administrator {
-        Some("the pod lacks the capability SYS_ADMIN: make it privileged")
+        Some("the pod lacks the SYS_ADMIN capability; make it privileged")
     } else if facts.seccomp.refuses_namespaces || facts.seccomp.refuses_new_root {
         Some(
-            "seccomp refuses unshare or pivot_root: make the pod privileged, or its seccomp profile Unconfined",
+            "seccomp blocks unshare or pivot_root; make the pod privileged, or set its seccomp profile to Unconfined",
         )
     } else if !facts.writes_cgroups {
         Some(
-            "/sys/fs/cgroup is read-only: make the pod privileged, or set cgroup_writable in containerd 2.1, or the annotation io.kubernetes.cri-o.cgroup2-mount-hierarchy-rw for CRI-O",
+            "/sys/fs/cgroup is read-only; make the pod privileged, set cgroup_writable in containerd 2.1, \
+             or add the annotation io.kubernetes.cri-o.cgroup2-mount-hierarchy-rw for CRI-O",
         )
     } else {
         None
@@ -71,36 +76,37 @@ fn nested(facts: &Facts) -> Option<&'static str> {
 
 fn kvm(facts: &Facts) -> Option<String> {
     if facts.host.cpu_virtualisation.is_none() {
-        return Some("the processor offers no virtualisation".to_owned());
+        return Some("the CPU does not support hardware virtualisation".to_owned());
     }
     let plugin =
-        "request it from a device plugin (the chart's kvm.resource; Docker and Podman: --device /dev/kvm)";
+        "request it from a device plugin (chart value kvm.resource), or pass --device /dev/kvm to Docker or Podman";
     Some(match facts.kvm {
         Access::Opens => return None,
-        Access::Missing => format!("the pod has no /dev/kvm: {plugin}"),
+        Access::Missing => format!("the pod has no /dev/kvm; {plugin}"),
         Access::Cgroup => {
-            format!("the device cgroup refuses /dev/kvm, which a hostPath volume does not change: {plugin}")
+            format!("the device cgroup denies access to /dev/kvm, even with a hostPath volume; {plugin}")
         }
         Access::Mode { group } => format!(
-            "the pod's user may not open /dev/kvm: give it the group {group} (the chart's kvm.group), or {OWNERSHIP}"
+            "permission denied on /dev/kvm; add the pod's user to group {group} (chart value kvm.group), or {OWNERSHIP}"
         ),
-        Access::NoDriver => "/dev/kvm has no driver: load kvm_intel or kvm_amd on the host".to_owned(),
+        Access::NoDriver => "/dev/kvm has no driver; load kvm_intel or kvm_amd on the host".to_owned(),
     })
 }
 
 fn tun(access: Access) -> Option<String> {
-    let plugin = "request it from a device plugin (the chart's tun.resource; Docker and Podman: --device /dev/net/tun)";
+    let plugin = "request it from a device plugin (chart value tun.resource), or pass --device /dev/net/tun to Docker or Podman";
     Some(match access {
         Access::Opens => return None,
-        Access::Missing => format!("the pod has no /dev/net/tun: {plugin}"),
+        Access::Missing => format!("the pod has no /dev/net/tun; {plugin}"),
         Access::Cgroup => format!(
-            "the device cgroup refuses /dev/net/tun, as runc 1.2.0 to 1.2.3 (in containerd 1.7.24) and crun 1.5 to 1.19 (CRI-O, Podman) do: \
-             upgrade to runc 1.2.4 or crun 1.20, or {plugin}"
+            "the device cgroup denies access to /dev/net/tun, which is the default with runc 1.2.0 to \
+             1.2.3 (containerd 1.7.24) and crun 1.5 to 1.19 (CRI-O, Podman); upgrade to runc 1.2.4 or crun \
+             1.20, or {plugin}"
         ),
         Access::Mode { group } => {
-            format!("the pod's user may not open /dev/net/tun: give it the group {group}, or {OWNERSHIP}")
+            format!("permission denied on /dev/net/tun; add the pod's user to group {group}, or {OWNERSHIP}")
         }
-        Access::NoDriver => "/dev/net/tun has no driver: load the module tun on the host".to_owned(),
+        Access::NoDriver => "/dev/net/tun has no driver; load the tun module on the host".to_owned(),
     })
 }
 
@@ -110,7 +116,7 @@ pub(crate) mod tests {
     use crate::facts::Seccomp;
     use stead_machine::host::HostFacts;
 
-    /// A pod that may nothing.
+    /// Returns the facts of a pod without any privileges.
     pub(crate) fn facts(hostname: &str) -> Facts {
         let tools = backend::ALL.iter().flat_map(|b| backend::tools(*b));
         let tools = tools.map(|tool| (tool.name.to_owned(), Some("/x".into())));
@@ -140,7 +146,7 @@ pub(crate) mod tests {
         for (mode, facts, layer, fix) in [
             (PodMode::Vm, Facts { kvm: Access::Missing, ..but() }, "has no /dev/kvm", "kvm.resource"),
             (PodMode::Vm, Facts { kvm: Access::Cgroup, ..but() }, "device cgroup", "kvm.resource"),
-            (PodMode::Vm, Facts { kvm: Access::Mode { group: 36 }, ..but() }, "user may not", "group 36"),
+            (PodMode::Vm, Facts { kvm: Access::Mode { group: 36 }, ..but() }, "permission denied", "group 36"),
             (PodMode::Vm, Facts { kvm: Access::NoDriver, ..but() }, "no driver", "kvm_intel"),
             (
                 PodMode::VmTap,
@@ -148,8 +154,8 @@ pub(crate) mod tests {
                 "device cgroup",
                 "runc 1.2.4 or crun 1.20",
             ),
-            (PodMode::VmTap, Facts { changes_network: false, ..but() }, "NET_ADMIN", "add that"),
-            (PodMode::Nested, Facts { has_own_users: true, ..but() }, "user namespace", "host's users"),
+            (PodMode::VmTap, Facts { changes_network: false, ..but() }, "NET_ADMIN", "add the capability"),
+            (PodMode::Nested, Facts { has_own_users: true, ..but() }, "user namespace", "hostUsers: true"),
             (PodMode::Nested, Facts { is_administrator: false, ..but() }, "SYS_ADMIN", "privileged"),
             (PodMode::Nested, Facts { seccomp: filter, ..but() }, "seccomp", "Unconfined"),
             (PodMode::Nested, Facts { writes_cgroups: false, ..but() }, "read-only", "cgroup_writable"),

@@ -1,4 +1,4 @@
-//! A pod's life: its LAN, its machine, its membership and its health, until it is told to end.
+//! Runs a pod: sets up its LAN, starts its machine, maintains membership and health probes, and shuts down.
 
 use crate::{
     attend::Attendant,
@@ -53,43 +53,41 @@ use tokio::{
     time::timeout,
 };
 
-/// Ports of the switch: the node, and tunnels to peers.
+/// Number of switch ports: one for the node and one for each peer.
 const PORTS: usize = stead_switch::server::MAX_SIZE;
-const _: () = assert!(PORTS >= plan::PODS as usize, "a pod has a port for each peer");
-/// MTU of the LAN by tunnels: they are TCP, so that of the pods' own network does not matter.
+const _: () = assert!(PORTS >= plan::PODS as usize, "the switch must have a port for each peer");
+/// The LAN's MTU over tunnels. Tunnels use TCP, so the pod network's MTU does not limit it.
 const TUNNEL_MTU: u16 = 1500;
-/// Pause between two looks at the console's file.
 const GLANCE: Duration = Duration::from_millis(250);
-/// What a pod needs for its own end, after its node's. The chart adds as much to the grace period.
+/// Time for the pod's own shutdown after the node has stopped. The chart adds the same amount to the grace period.
 const OWN_END: Duration = Duration::from_secs(30);
-/// A pod that is listed in DNS is so within moments of its start.
+/// How long pod 0 waits for the peer names to resolve.
 const LISTED: Duration = Duration::from_secs(120);
 
-/// Says what happens, to people.
+/// Writes a line to the pod's log.
 pub type Say = Arc<dyn Fn(String) + Send + Sync>;
 
-/// A pod that can be run.
+/// A planned pod, ready to run.
 #[derive(Debug)]
 pub struct Pod {
-    /// What was asked for.
     pub file: PodFile,
-    /// What it becomes.
     pub plan: Plan,
     facts: Facts,
     engine: &'static EngineFacts,
 }
 
 impl Pod {
-    /// Looks at the pod, and chooses.
+    /// Probes the environment and plans the pod.
     ///
     /// # Errors
-    /// [`PodError::Refused`]: it has no such image, or does not allow what its file says.
+    /// Fails if the node image is missing or the pod cannot run the requested configuration.
     pub fn find(host: &Host, file: PodFile) -> Result<Self, PodError> {
         let facts = Facts::observe(&host.state_dir);
         let (image, engine) = image(host, file.image.as_ref())?;
         if let Some(kind) = file.engine_kind().filter(|kind| *kind != engine.kind) {
             return Err(PodError::Refused(format!(
-                "engine: the pod file says {kind}, and the image {image} has {}: images/pod.yaml makes pods with Incus, images/pod-lxd.yaml with LXD",
+                "engine: the pod file requests {kind}, but image {image} contains {}; build the pod from \
+                 images/pod.yaml for Incus or images/pod-lxd.yaml for LXD",
                 engine.kind
             )));
         }
@@ -97,10 +95,10 @@ impl Pod {
         Ok(Self { file, plan, facts, engine })
     }
 
-    /// Runs it until `stop` says so, or its machine ends. `say` tells people what happens; `screen` gets the node's console.
+    /// Runs the pod until `stop` completes or the machine exits. The node's console is copied to `screen`.
     ///
     /// # Errors
-    /// It cannot be made, or its machine has failed.
+    /// Fails if setup fails or the machine crashes.
     pub async fn run(
         self,
         host: &Host,
@@ -109,9 +107,9 @@ impl Pod {
         screen: impl Write + Send + 'static,
     ) -> Result<(), PodError> {
         let Self { file, plan, facts, engine } = &self;
-        plan.passed_over.iter().for_each(|one| say(format!("not in {one}")));
+        plan.passed_over.iter().for_each(|one| say(format!("skipping {one}")));
         plan.drawbacks.iter().for_each(|one| say(format!("warning: {one}")));
-        // Each tunnel takes three.
+        // Each tunnel uses three file descriptors.
         stead_os::origin::allow_files();
         let listener = relay::open(HEALTH_PORT, false).and_then(TcpListener::from_std);
         let listener = listener.at("listen on port 8080 for", Path::new("health"))?;
@@ -119,12 +117,12 @@ impl Pod {
         tokio::spawn(health::serve(listener, seen));
 
         let place = host.own.join("pods").join(plan.name.as_str());
-        stead_files::private_dir(&place).at("make", &place)?;
+        stead_files::private_dir(&place).at("create", &place)?;
         let switch = place.join("lan");
         let server = Server::bind(&switch, Options { size: PORTS, seed: None })?;
         let stopper = server.stopper();
         let lan = thread::Builder::new().name("lan".to_owned());
-        lan.spawn(move || server.run(drop)).at("run the switch of", &switch)?;
+        lan.spawn(move || server.run(drop)).at("start the switch at", &switch)?;
         let _lan = OnDrop(move || stopper.stop());
 
         let (disks, past) = self.disks(&*say)?;
@@ -145,7 +143,7 @@ impl Pod {
                 });
                 tasks.spawn(reach_by_v6(agent));
                 if file.peers.is_some() {
-                    say(format!("the LAN goes by encrypted tunnels; its MTU is {TUNNEL_MTU}"));
+                    say(format!("the LAN uses encrypted tunnels (MTU {TUNNEL_MTU})"));
                 }
                 Lan::Switch(switch.clone())
             }
@@ -163,9 +161,10 @@ impl Pod {
                 && past != Past::Member
                 && timeout(LISTED, listed.wait_for(|listed| !listed.is_empty())).await.is_err()
             {
-                // Others may have a cluster.
+                // Without DNS, pod 0 cannot rule out an existing cluster.
                 return Err(format!(
-                    "peers: {} has no addresses in DNS, not even this pod's: a headless service with publishNotReadyAddresses has them",
+                    "peers: {} does not resolve to any address, not even this pod's; use a headless \
+                     Service with publishNotReadyAddresses",
                     peers.names().join(" or ")
                 ));
             }
@@ -185,15 +184,15 @@ impl Pod {
             system: plan.system(engine.bridge.unwrap_or_default()),
             disks: SERIALS.map(str::to_owned).to_vec(),
         };
-        // Never inferred: a volume that is missing may only have been forgotten.
-        // Instances on a persistent storage volume are intact, so their records must not be deleted either.
+        // Require an explicit `ephemeral`, because a missing volume may be a configuration mistake.
+        // The storage volume must be ephemeral too. Otherwise its instances are intact, and their records must be kept.
         let is_ephemeral = file.data.ephemeral && disks[1].is_lost;
         let disks = disks.map(|disk| disk.path);
         let machine = plan.machine(file, &lan, disks.clone());
         let origin = Origin::find(host, &machine, Path::new("/"), &mut drop)?;
         let request =
             Request { member: Some(Box::new(member)), ..Request::new(machine, PathBuf::from("/"), origin) };
-        say(format!("{} runs {} in mode {}, as {}", plan.name, plan.image, plan.mode, role_word(role)));
+        say(format!("starting {} from image {} in mode {}, as {}", plan.name, plan.image, plan.mode, role_word(role)));
         let machine = start(host, facts, &plan.name, &request)?;
         let _console = follow(&machine, screen)?;
         let mut failed = None;
@@ -218,7 +217,7 @@ impl Pod {
                 let is_evacuated = state == Some(EngineState::Evacuated);
                 self.leave(&own, address, &peers, kubernetes, is_evacuated, &*say).await;
                 at_once = file.drain == Drain::None;
-                say(format!("{} stops", plan.name));
+                say(format!("stopping {}", plan.name));
             }
             () = attendant.until_it_ends() => {}
             () = names => {}
@@ -235,14 +234,14 @@ impl Pod {
         let summary = machine.summary()?;
         match summary.phase {
             Phase::Failed | Phase::Lost => {
-                let why = summary.why.unwrap_or_else(|| "it ended without a word".to_owned());
-                Err(PodError::Refused(format!("the node of {} has ended: {why}", plan.name)))
+                let why = summary.why.unwrap_or_else(|| "it exited without recording a reason".to_owned());
+                Err(PodError::Refused(format!("the node of {} failed: {why}", plan.name)))
             }
             _ => Ok(()),
         }
     }
 
-    /// Does for the instances what is to be done before the node stops.
+    /// Evacuates or removes the member before the node stops, if the pod's configuration or a scale-down requires it.
     async fn leave(
         &self,
         own: &Client,
@@ -262,43 +261,44 @@ impl Pod {
             Ok(Some(fewer)) => {
                 report(
                     "Leaves",
-                    format!("{name} leaves the cluster: its instances move to other members"),
+                    format!("{name} is leaving the cluster; moving its instances to other members"),
                     false,
                 );
                 let patience =
                     fewer.period.saturating_sub(Duration::from_secs(self.file.grace.into()) + OWN_END);
-                let failed = |why: &str| report("LeavesNot", format!("{name} cannot leave: {why}"), true);
+                let failed = |why: &str| report("LeavesNot", format!("{name} cannot leave the cluster: {why}"), true);
                 if !membership::leave_for_good(own, engine, peers, (fewer.replicas, patience), failed).await {
                     let text = format!(
-                        "{name} stays a member, and its instances stay on its volumes: scale up again"
+                        "{name} is still a member and its instances are still on its volumes; scale up \
+                         again to recover them"
                     );
                     report("LeavesNot", text, true);
                 } else if let Err(e) = kubernetes.note(name, Note::None).await {
                     say(stead_os::chain(&e));
                 }
             }
-            // An administrator's evacuation outlives the pod.
+            // A member that an administrator evacuated stays evacuated after a restart.
             Ok(None) if is_evacuated || self.file.drain != Drain::Evacuate => {}
             Ok(None) => {
                 report(
                     "Evacuates",
-                    format!("{name} has its instances move to other members until it is back"),
+                    format!("evacuating {name}; its instances move to other members until it returns"),
                     false,
                 );
-                // It is back from an evacuation that was not finished, too.
+                // Record this first, so that a partial evacuation is also restored.
                 if let Err(e) = kubernetes.note(name, Note::Evacuated).await {
                     return say(stead_os::chain(&e));
                 }
                 let peers = peers.borrow().clone();
                 if let Err(why) = membership::leave(own, engine, &peers, Leave::ForAWhile).await {
-                    report("EvacuatesNot", format!("{name} cannot give its instances away: {why}"), true);
+                    report("EvacuatesNot", format!("cannot evacuate {name}: {why}"), true);
                 }
             }
-            Err(e) => say(format!("{name} stays a member: {}", stead_os::chain(&e))),
+            Err(e) => say(format!("{name} remains a member: {}", stead_os::chain(&e))),
         }
     }
 
-    /// Makes the kernel's LAN, and keeps it connected with the peers that have proved themselves to the switch.
+    /// Creates the kernel LAN, and keeps its VXLAN peers in sync with the authenticated tunnel peers.
     async fn kernel_lan(
         &self,
         peers: &watch::Receiver<Peers>,
@@ -307,7 +307,7 @@ impl Pod {
     ) -> Result<Lan, PodError> {
         let ports = self.plan.ports;
         let mtu = blocking(move || kernel_net::make(LAN_PORT, &ports)).await?;
-        say(format!("the LAN is the kernel's, by VXLAN without encryption; its MTU is {mtu}"));
+        say(format!("the LAN uses kernel VXLAN without encryption (MTU {mtu})"));
         for port in ports {
             let relay =
                 async move { kernel_net::relay(port).await.at("relay", Path::new(&port.to_string())) };
@@ -319,7 +319,7 @@ impl Pod {
                 let addresses: BTreeSet<IpAddr> = peers.borrow_and_update().values().copied().collect();
                 blocking(move || kernel_net::connect(LAN_PORT, &addresses)).await?;
                 if peers.changed().await.is_err() {
-                    // This pod has no peers.
+                    // The sender is dropped if the pod has no peers configured.
                     std::future::pending::<()>().await;
                 }
             }
@@ -327,7 +327,7 @@ impl Pod {
         Ok(Lan::Kernel { mtu })
     }
 
-    /// Connects the pod's switch with those of its peers.
+    /// Starts peer discovery and the tunnels to the peers' switches.
     fn lan(
         &self,
         switch: &Path,
@@ -390,16 +390,16 @@ impl Pod {
         let (disks, past) =
             volume::both([&self.file.data, &self.file.storage], SERIALS, self.file.sizes(), &self.owner())?;
         if disks[0].path == disks[1].path {
-            let why = format!("storage: {} is the engine's own disk", disks[0].path.display());
+            let why = format!("storage: {} is already used as the data disk", disks[0].path.display());
             return Err(PodError::Refused(why));
         }
         for disk in disks.iter().filter(|disk| disk.is_lost) {
-            say(format!("warning: there is no volume for {}: it is gone with the pod", disk.path.display()));
+            say(format!("warning: {} is not on a volume and will be lost when the pod is deleted", disk.path.display()));
         }
         Ok((disks, past))
     }
 
-    /// What the agent proves itself with, and what asks it.
+    /// Issues the agent's server certificate and this pod's client certificate.
     fn identities(&self) -> Result<(Identity, Identity), PodError> {
         let cluster = &self.plan.cluster;
         let authority = match &self.file.authority {
@@ -412,24 +412,24 @@ impl Pod {
     }
 }
 
-/// The way to a pod's peers.
+/// Handles to peer discovery and the tunnels.
 struct Peered {
-    /// What looks for them and keeps tunnels.
+    /// The discovery and tunnel tasks.
     tasks: JoinSet<Result<(), PodError>>,
-    /// The addresses that DNS lists.
+    /// The discovered peer addresses.
     listed: watch::Receiver<BTreeSet<SocketAddr>>,
-    /// Those that are connected.
+    /// The peers that have a tunnel.
     peers: watch::Receiver<Peers>,
 }
 
 fn role_word(role: EngineRole) -> &'static str {
     match role {
         EngineRole::Init => "the first member",
-        EngineRole::Join => "one that joins",
+        EngineRole::Join => "a joining member",
     }
 }
 
-/// The image of the node, and its engine.
+/// Finds the node image and its engine.
 fn image(host: &Host, wanted: Option<&ImageName>) -> Result<(ImageName, &'static EngineFacts), PodError> {
     let images = host.store()?.list().map_err(stead_cluster::ClusterError::from)?;
     let mut found = images
@@ -440,21 +440,22 @@ fn image(host: &Host, wanted: Option<&ImageName>) -> Result<(ImageName, &'static
     match (found.next(), found.next()) {
         (Some(one), None) => Ok(one),
         (Some(_), Some(_)) => {
-            Err(PodError::Refused("image: there are several with an engine: name one".to_owned()))
+            Err(PodError::Refused("image: the pod contains several images with an engine; choose one with `image` in the pod file".to_owned()))
         }
         (None, _) => {
-            let named = wanted.map_or(String::new(), |name| format!(" of the name {name}"));
-            Err(PodError::Refused(format!("image: there is none{named} with Incus or LXD in this pod")))
+            let named = wanted.map_or(String::new(), |name| format!(" named {name}"));
+            Err(PodError::Refused(format!("image: the pod contains no Incus or LXD image{named}")))
         }
     }
 }
 
-/// Makes the machine anew: what is left of one is of an earlier container of this pod.
+/// Creates and starts the machine, replacing one left by an earlier container of this pod.
 fn start(host: &Host, facts: &Facts, name: &NodeName, request: &Request) -> Result<Detached, PodError> {
     if let Ok(old) = Detached::find(host, name) {
         if !old.is_member().unwrap_or(true) {
             return Err(PodError::Refused(format!(
-                "there is a machine {name} here that is no pod's: give the pod another host name, or remove it by `stead machine rm {name}`"
+                "machine {name} already exists and does not belong to a pod; change the pod's host name, \
+                 or remove the machine with `stead machine rm {name}`"
             )));
         }
         old.remove(true)?;
@@ -464,18 +465,18 @@ fn start(host: &Host, facts: &Facts, name: &NodeName, request: &Request) -> Resu
     Ok(machine)
 }
 
-/// Leads to the node who comes by IPv6: who publishes its ports has IPv4 only.
+/// Relays IPv6 connections to `port`, because ports are published on IPv4 only.
 async fn reach_by_v6(port: u16) -> Result<(), PodError> {
     match relay(port, true, (Ipv4Addr::LOCALHOST, port).into()).await {
         Err(e) if e.kind() == io::ErrorKind::AddrInUse => {
-            Ok(Err(e).at("listen by IPv6 on port", Path::new(&port.to_string()))?)
+            Ok(Err(e).at("listen on IPv6 port", Path::new(&port.to_string()))?)
         }
         // This pod has no IPv6.
         _ => std::future::pending().await,
     }
 }
 
-/// Does what blocks.
+/// Runs `work` on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, KernelNetError> + Send + 'static,
 ) -> Result<T, PodError> {
@@ -483,7 +484,7 @@ async fn blocking<T: Send + 'static>(
     Ok(done?)
 }
 
-/// Notes beside the engine's disk that its node is a member, as soon as it is one. Never ends.
+/// Writes the volume record as soon as the node becomes a member. Never returns.
 async fn remember(
     data: &Volume,
     disks: &[PathBuf; 2],
@@ -501,7 +502,7 @@ async fn remember(
     std::future::pending().await
 }
 
-/// Writes what the node's console says to `screen`.
+/// Copies the node's console to `screen` until the returned guard is dropped.
 fn follow<W: Write + Send + 'static>(
     machine: &Detached,
     mut screen: W,
@@ -531,7 +532,7 @@ fn follow<W: Write + Send + 'static>(
     }))
 }
 
-/// Does something when it is dropped.
+/// Calls a closure when dropped.
 struct OnDrop<F: FnMut()>(F);
 
 impl<F: FnMut()> Drop for OnDrop<F> {

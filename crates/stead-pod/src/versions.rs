@@ -1,7 +1,8 @@
-//! An engine of a new version waits until all members have it, and Kubernetes gives it to the next pod only when this one is ready.
+//! Detects that an upgraded engine is waiting for its peers to be upgraded.
 //!
-//! Owns finding out that the engine waits for this. It answers nothing then, but has written its version into the database, where members
-//! of the old version can read it.
+//! The engine does not serve requests until all members have its version, and Kubernetes upgrades the next pod only
+//! once this one is ready. To break that deadlock, this module asks peers on the old version to read the versions from
+//! the cluster database.
 
 use crate::{health::View, membership::Member};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -17,16 +18,16 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Pause between two questions, each of which starts a program on other nodes.
+/// Each query runs a process on other nodes.
 const LOOK: Duration = Duration::from_secs(15);
-/// A database without quorum does not answer.
+/// A query hangs if the database has no quorum.
 const ANSWER: Duration = Duration::from_secs(60);
-/// So many peers are asked, the first by name: the first pod is updated last.
+/// Number of peers to query, lowest names first, because pod 0 is upgraded last.
 const ASKED: usize = 3;
-/// What a member's name follows in the table that is printed.
+/// Prefix that marks member names in the query's tabular output.
 const MARK: &str = "older:";
 
-/// Keeps [`View::awaits_versions`] true to the engine, and returns when that has been a member.
+/// Keeps [`NodeHealth::awaits_peer_upgrade`] up to date until the engine is online.
 pub(crate) async fn watch(
     Member { own, peers, kubernetes, say, .. }: Member<'_>,
     view: &watch::Sender<View>,
@@ -45,7 +46,7 @@ pub(crate) async fn watch(
                 continue;
             }
             let peers = peers.borrow().clone();
-            // At once: those that wait themselves never answer.
+            // Query concurrently, because peers that are also waiting never respond.
             let asked =
                 peers.iter().map(|(peer, address)| own.beside(peer, SocketAddr::new(*address, AGENT_PORT)));
             let mut answers: FuturesUnordered<_> =
@@ -62,14 +63,14 @@ pub(crate) async fn watch(
             drop(answers);
             if let Ok(Some(older)) = found {
                 let text = format!(
-                    "{} is of a new version, and waits until {} have it",
+                    "{} was upgraded and is waiting for {} to be upgraded",
                     engine.kind,
                     older.join(", ")
                 );
                 kubernetes.inspect(|kubernetes| kubernetes.tell("NewVersion", &text, false));
                 say(text);
                 view.send_modify(|view| view.awaits_versions = true);
-                // The others' updates take the quorum away for a while.
+                // Stop polling: quorum is lost for a while as the peers are upgraded.
                 std::future::pending::<()>().await;
             }
         }
@@ -81,7 +82,7 @@ pub(crate) async fn watch(
     view.send_modify(|view| view.awaits_versions = false);
 }
 
-/// The members with an older version than `own`, as a peer knows them; none if it does not answer.
+/// Asks `peer` which members have an older version than `own`. Returns an empty list on failure.
 async fn older(peer: Client, own: &NodeName, kind: EngineKind) -> Vec<String> {
     let sql = format!(
         "SELECT '{MARK}' || other.name AS member FROM nodes AS other, nodes AS own WHERE own.name='{own}' \

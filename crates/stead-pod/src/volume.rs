@@ -1,4 +1,5 @@
-//! The places of a pod's data: devices, or files in its folders. They grow with their volumes.
+//! Maps a pod's volumes to disks, either block devices or disk images in a directory, and grows the disks with their
+//! volumes.
 
 use crate::{error::PodError, facts::Access, preflight::OWNERSHIP};
 use ipnet::Ipv4Net;
@@ -16,18 +17,18 @@ use stead_model::format::{Format, Stored};
 use stead_model::{Bytes, NodeName, pod::Volume};
 use stead_os::PathContext;
 
-/// The file beside the engine's disk in which a pod notes that its node was a member.
+/// The file on the data volume that records that the node has been a member.
 const RECORD: &str = "member.json";
 
-/// A filesystem with less room than this is full: some refuse to write before their last block is taken.
+/// A file system with less free space than this counts as full. Some reject writes before the last block is used.
 const FULL: Bytes = Bytes::mib(1);
 
-/// What a pod has noted beside its data: how large its disks were when its node was a member.
+/// Records that the node has been a member, and the sizes of its disks at that time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     data: u64,
     storage: u64,
-    /// Absent in old records.
+    /// Missing in records written by older releases.
     #[serde(default)]
     owner: Option<Owner>,
 }
@@ -36,28 +37,25 @@ impl Stored for Record {
     const FORMAT: Format = Format::new("pod volume record");
 }
 
-/// Whose disks they are. An engine does not start under another name, or at another address.
+/// The member that the disks belong to. An engine cannot start with a different name or address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// The member's name.
     pub member: NodeName,
-    /// Its LAN.
     pub lan: Ipv4Net,
 }
 
-/// What is known of a pod's past, by its disk.
+/// Whether the disks show that the node has been a cluster member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Past {
-    /// Its node was a member.
     Member,
-    /// There is a filesystem on the device, and no place for a record.
+    /// The data volume is a formatted block device, which cannot hold a record.
     Unknown,
-    /// Its node was none.
+    /// The node has never been a member.
     None,
 }
 
 impl Record {
-    /// That of a volume with the engine's state; `None` if there is none.
+    /// Reads the record from the data volume, if there is one.
     fn read(data: &Volume) -> Result<Option<Self>, PodError> {
         let path = data.path.join(RECORD);
         if !data.path.is_dir() {
@@ -66,10 +64,7 @@ impl Record {
         Ok(stead_files::read_json(&path).at("read", &path)?)
     }
 
-    /// Notes the present sizes of the disks, if there is a folder for that.
-    ///
-    /// # Errors
-    /// It cannot be written.
+    /// Records the current disk sizes. Does nothing unless the data volume is a directory.
     pub fn write(data: &Volume, [engine, storage]: [&Path; 2], owner: Owner) -> Result<(), PodError> {
         if !data.path.is_dir() {
             return Ok(());
@@ -83,10 +78,11 @@ impl Record {
     }
 }
 
-/// The disks of a pod: that of the engine's state and that of its instances, and what they say of its past.
+/// Prepares the pod's data and storage disks, and returns them with the node's history.
 ///
 /// # Errors
-/// One cannot be made; or one is gone or was cut off that a member had; or they are another member's. Nothing is changed then.
+/// Fails without changing anything if the disks belong to another member, or if a member's disk is missing or has
+/// shrunk.
 pub fn both(
     volumes: [&Volume; 2],
     names: [&str; 2],
@@ -97,7 +93,8 @@ pub fn both(
     if let Some(Record { data, storage, owner }) = record.clone() {
         if let Some(Owner { member, lan }) = owner.filter(|owner| owner != own) {
             return Err(PodError::Refused(format!(
-                "{} has the member {member} of the LAN {lan}, and this pod is {} of {}: neither can change; give the pod that host name and `lan`, or other volumes",
+                "{} belongs to member {member} on LAN {lan}, but this pod is {} on {}; a member's name and \
+                 LAN cannot change, so restore the original host name and `lan`, or use other volumes",
                 volumes[0].path.display(),
                 own.member,
                 own.lan
@@ -112,9 +109,11 @@ pub fn both(
             let now = sizes(&path).map_or(0, |(size, _)| size);
             if now < before {
                 let what =
-                    if now == 0 { "is gone or empty".to_owned() } else { format!("has only {}", Bytes(now)) };
+                    if now == 0 { "is missing or empty".to_owned() } else { format!("is only {}", Bytes(now)) };
                 return Err(PodError::Refused(format!(
-                    "{} {what}, and had {} when this pod's node was a member of its cluster: restore it. If it cannot be restored, empty {} as well: that deletes this member's database, and the pod starts without its instances",
+                    "{} {what}, but was {} when this node was a cluster member; restore it. If it cannot \
+                     be restored, also empty {}, which deletes this member's database and starts the pod \
+                     without its instances",
                     path.display(),
                     Bytes(before),
                     volumes[0].path.display()
@@ -132,52 +131,50 @@ pub fn both(
     Ok((disks, past))
 }
 
-/// A disk for the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disk {
-    /// A device or a file.
+    /// A block device or a disk image.
     pub path: PathBuf,
-    /// There was no volume for it: it is gone with the pod.
+    /// The disk is not on a persistent volume and is lost with the pod.
     pub is_lost: bool,
 }
 
-/// Finds the disk of a volume, and makes its file in a folder, or makes that larger. Never changes what is in it.
-///
-/// # Errors
-/// The file cannot be made.
+/// Returns the disk for a volume. In a directory, creates the disk image or grows it to `size`, keeping its contents.
 fn find(volume: &Volume, name: &str, size: Bytes) -> Result<Disk, PodError> {
     let found = fs::metadata(&volume.path);
     if found.as_ref().is_ok_and(|found| found.file_type().is_block_device() || found.is_file()) {
         if let Access::Mode { group } = Access::of(&volume.path) {
             return Err(PodError::Refused(format!(
-                "{name}: the pod's user may not open {}: give it the group {group}, or for a block device {OWNERSHIP}",
+                "{name}: permission denied on {}; add the pod's user to group {group}, or for a block \
+                 device {OWNERSHIP}",
                 volume.path.display()
             )));
         }
         return Ok(Disk { path: volume.path.clone(), is_lost: volume.ephemeral });
     }
-    fs::create_dir_all(&volume.path).at("make", &volume.path)?;
+    fs::create_dir_all(&volume.path).at("create", &volume.path)?;
     let path = volume.path.join(format!("{name}.raw"));
     let new = File::options().write(true).create_new(true).mode(0o600).open(&path);
     match new {
-        Ok(file) => file.set_len(size.0).at("make", &path)?,
+        Ok(file) => file.set_len(size.0).at("create", &path)?,
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
             if fs::metadata(&path).at("read", &path)?.len() < size.0 {
-                stretch(&path, size.0).at("make larger", &path)?;
+                stretch(&path, size.0).at("resize", &path)?;
             }
         }
-        Err(e) => Err(e).at("make", &path)?,
+        Err(e) => Err(e).at("create", &path)?,
     }
     share(&path);
     Ok(Disk { path, is_lost: volume.ephemeral || found.is_err() })
 }
 
-/// Gives a file to the volume's group, too: in another mode the pod is another user. Only its owner can; for others that was done.
+/// Makes a file group-writable, because the pod runs as a different user in other modes. Errors are ignored: if another
+/// user owns the file, it is already shared.
 fn share(file: &Path) {
     let _ = fs::set_permissions(file, fs::Permissions::from_mode(0o660));
 }
 
-/// Whether a disk is a file in a filesystem that has no room left.
+/// Returns whether `disk` is an image on a full file system.
 pub fn is_full(disk: &Path) -> bool {
     disk.is_file()
         && statvfs(disk).is_ok_and(|volume| volume.f_bavail.saturating_mul(volume.f_frsize) < FULL.0)
@@ -187,35 +184,31 @@ fn stretch(file: &Path, bytes: u64) -> io::Result<()> {
     File::options().write(true).open(file)?.set_len(bytes)
 }
 
-/// A disk that is watched: its volume may be made larger while the pod runs.
+/// Watches a disk whose volume may be expanded while the pod runs.
 #[derive(Debug)]
 pub struct Growing {
-    /// The disk.
     pub path: PathBuf,
-    /// Its size, bytes.
+    /// The disk's size in bytes.
     size: u64,
-    /// That of the filesystem with its file; 0 for a device.
+    /// The size in bytes of the file system that holds the image, or 0 for a block device.
     volume: u64,
 }
 
 impl Growing {
-    /// Begins to watch a disk. What its volume has gained since the last pod looked counts at the first look.
-    ///
-    /// # Errors
-    /// It cannot be read.
+    /// Starts watching a disk. The first poll includes any expansion that happened while no pod was running.
     pub fn new(path: &Path) -> io::Result<Self> {
         let (size, volume) = sizes(path)?;
         let mut watched = Self { path: path.to_owned(), size, volume };
         match fs::read_to_string(watched.note()).ok().and_then(|text| text.parse().ok()) {
             Some(noted) => watched.volume = noted,
-            // A volume that is full is still watched.
+            // Ignore errors, so that a full volume is still watched.
             None if volume > 0 => drop(watched.write_note()),
             None => {}
         }
         Ok(watched)
     }
 
-    /// The file beside the disk with the last size of its volume.
+    /// Returns the file next to the disk that stores the last known volume size.
     fn note(&self) -> PathBuf {
         let mut name = self.path.clone().into_os_string();
         name.push(".volume");
@@ -228,15 +221,14 @@ impl Growing {
         Ok(())
     }
 
-    /// The disk's new size, if it has grown. A file grows by nine tenths of what its volume has: the rest is the filesystem's own.
+    /// Grows the disk if its volume was expanded, and returns the new size.
     ///
-    /// # Errors
-    /// It cannot be read, or its file not be made larger.
+    /// An image grows by 90% of the added space, leaving the rest for file system overhead.
     pub fn look(&mut self) -> io::Result<Option<Bytes>> {
         let (mut size, volume) = sizes(&self.path)?;
         let more = volume.saturating_sub(self.volume) / 10 * 9 / Bytes::mib(1).0 * Bytes::mib(1).0;
         if more > 0 {
-            // First: a disk that grew twice for one reason could be larger than its volume.
+            // Save first: growing twice for one expansion could make the disk larger than its volume.
             Self { path: self.path.clone(), size, volume }.write_note()?;
             size += more;
             stretch(&self.path, size)?;
@@ -248,7 +240,7 @@ impl Growing {
     }
 }
 
-/// Sizes of a disk, and of the filesystem with its file.
+/// Returns the size of a disk and of the file system that holds it.
 fn sizes(disk: &Path) -> io::Result<(u64, u64)> {
     let mut file = File::open(disk)?;
     let size = file.seek(SeekFrom::End(0))?;
@@ -276,16 +268,16 @@ mod tests {
         assert_eq!(fs::read_to_string(&again.path).unwrap(), "mine");
         let mut watched = Growing::new(&again.path).unwrap();
         assert_eq!(watched.look().unwrap(), None);
-        // It only ever grows, and keeps what it has.
+        // Growing the disk keeps its contents.
         let larger = find(&volume, "data", Bytes::mib(2)).unwrap();
         assert_eq!(watched.look().unwrap(), Some(Bytes::mib(2)));
         assert!(fs::read(&larger.path).unwrap().starts_with(b"mine\0"));
-        // As if its volume had grown by 10 MiB.
+        // Simulate a 10 MiB volume expansion.
         watched.volume -= Bytes::mib(10).0;
         assert_eq!(watched.look().unwrap(), Some(Bytes::mib(11)));
         assert_eq!(fs::metadata(&larger.path).unwrap().len(), Bytes::mib(11).0);
         assert_eq!(watched.look().unwrap(), None);
-        // The same while no pod ran.
+        // Simulate an expansion while no pod was running.
         fs::write(watched.note(), (watched.volume - Bytes::mib(10).0).to_string()).unwrap();
         assert_eq!(Growing::new(&larger.path).unwrap().look().unwrap(), Some(Bytes::mib(20)));
         assert_eq!(Growing::new(&larger.path).unwrap().look().unwrap(), None);
@@ -310,18 +302,18 @@ mod tests {
         let open = || open_as(&own);
         let (disks, past) = open().unwrap();
         assert_eq!(past, Past::None);
-        // Whatever was begun: until it was a member, it was none.
+        // Existing disks without a record do not make the node a member.
         assert_eq!(open().unwrap().1, Past::None);
         Record::write(&volumes[0], [&disks[0].path, &disks[1].path], own.clone()).unwrap();
         for other in [owner("a-1", "10.1.0.0/16"), owner("a-0", "10.2.0.0/16")] {
-            assert!(open_as(&other).unwrap_err().to_string().contains("member a-0 of the LAN 10.1.0.0/16"));
+            assert!(open_as(&other).unwrap_err().to_string().contains("member a-0 on LAN 10.1.0.0/16"));
         }
         assert_eq!(open().unwrap().1, Past::Member);
         stretch(&disks[1].path, Bytes::mib(1).0).unwrap();
-        assert!(open().unwrap_err().to_string().contains("pool.raw has only 1MiB, and had 2MiB"));
+        assert!(open().unwrap_err().to_string().contains("pool.raw is only 1MiB, but was 2MiB"));
         fs::remove_file(&disks[1].path).unwrap();
-        assert!(open().unwrap_err().to_string().contains("pool.raw is gone"));
-        assert!(!disks[1].path.exists(), "a refused pod has made a disk");
+        assert!(open().unwrap_err().to_string().contains("pool.raw is missing"));
+        assert!(!disks[1].path.exists(), "the failed start created a disk");
         fs::remove_file(volumes[0].path.join(RECORD)).unwrap();
         assert_eq!(open().unwrap().1, Past::None);
     }

@@ -1,5 +1,8 @@
-//! Measures a switch between two machines that are sockets in the same process, against the same two sockets without a switch:
-//! round trips, and frames of 1500 bytes one way, written one by one and many at once. `cargo run --profile release -p stead-switch --example throughput`
+//! Benchmarks a switch between two sockets in one process against a direct socket pair.
+//!
+//! Measures round-trip time, and one-way throughput of 1500-byte frames written singly and in batches.
+//!
+//! Run with `cargo run --profile release -p stead-switch --example throughput`.
 
 use std::{
     error::Error,
@@ -12,11 +15,11 @@ use stead_switch::{Options, Server, control, frame::announced};
 
 const FRAME_BYTES: usize = 1500;
 const ONE_WAY: Duration = Duration::from_secs(2);
-/// Frames that are written at once: one, as QEMU does it, and as many as fit into a socket, which shows what the switch can do.
+/// Frames per write: one, like QEMU, and a full socket buffer, which shows the switch's peak throughput.
 const AT_ONCE: [usize; 2] = [1, 64];
 const ROUND_TRIPS: u32 = 20_000;
 
-/// A frame between the machines with these numbers, as it is sent.
+/// Returns a length-prefixed frame from machine `from` to machine `to`.
 fn frame(from: u8, to: u8) -> Vec<u8> {
     let mut frame = vec![0; FRAME_BYTES];
     frame[..12].copy_from_slice(&[2, 0, 0, 0, 0, to, 2, 0, 0, 0, 0, from]);
@@ -31,7 +34,7 @@ fn measure(what: &str, mut a: UnixStream, mut b: UnixStream) -> Result<(), Box<d
         b.write_all(&to_a)?;
         a.read_exact(&mut got)
     };
-    // Both addresses are learnt.
+    // Warm up, so that the switch learns both MAC addresses.
     round_trip()?;
     let began = Instant::now();
     (0..ROUND_TRIPS).try_for_each(|_| round_trip())?;
@@ -58,7 +61,7 @@ fn measure(what: &str, mut a: UnixStream, mut b: UnixStream) -> Result<(), Box<d
         sender.join().map_err(|_| "the sender failed")??;
         let frames_per_s = bytes as f64 / (FRAME_BYTES + 4) as f64 / (last - began).as_secs_f64();
         let gbit_per_s = frames_per_s * FRAME_BYTES as f64 * 8.0 / 1e9;
-        print!("; {at_once} at once: {frames_per_s:.0} frames/s, {gbit_per_s:.2} Gbit/s");
+        print!("; batches of {at_once}: {frames_per_s:.0} frames/s, {gbit_per_s:.2} Gbit/s");
     }
     println!();
     Ok(())

@@ -1,4 +1,4 @@
-//! How a running switch is asked: a line of JSON for a request, and one for its answer, over `SOCKET.control`.
+//! The switch's control protocol: one JSON line per request and response, on `SOCKET.control`.
 //!
 //! ```text
 //! {"status":{}}
@@ -7,9 +7,11 @@
 //! {"plug":{"socket":"/m/nic.sock","transport":"vhost-user"}}
 //! ```
 //!
-//! The answers are `{"status":…}`, `{"port":…}` as it is afterwards, `{"transports":[…]}`, `{"plugged":{}}`, and
-//! `{"refused":{"message":…,"hint":…}}`. Who has had a machine plugged in by `vhost-user` is disconnected when that machine is:
-//! older versions of QEMU do not say so.
+//! The responses are `{"status":…}`, `{"port":…}` with the new port state, `{"transports":[…]}`, `{"plugged":{}}` and
+//! `{"refused":{"message":…,"hint":…}}`.
+//!
+//! After a `vhost-user` plug request, the control connection stays open until the machine disconnects, because older
+//! QEMU versions do not report the disconnect.
 
 use crate::{
     error::SwitchError,
@@ -27,49 +29,46 @@ use std::{
 };
 use stead_model::Failure;
 
-/// Bytes of the longest request.
 pub const MAX_REQUEST_BYTES: usize = 4096;
-/// Bytes of the longest answer: every port of a large switch with all the addresses that it may have.
+/// Large enough for the status of a maximum-size switch with a full MAC table.
 const MAX_ANSWER_BYTES: u64 = 64 << 20;
-/// A switch answers between two frames.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How frames go between a machine and a switch.
+/// How frames are exchanged between a machine and the switch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Transport {
-    /// Over the socket, finished, each after its length. QEMU calls it so, too.
+    /// Complete, length-prefixed frames on the socket. Matches QEMU's `stream` netdev.
     #[default]
     Stream,
-    /// In the machine's memory, which the switch uses.
+    /// Virtqueues in guest memory that the switch maps.
     VhostUser,
 }
 
-/// What a switch is asked for.
+/// A control request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Request {
-    /// Its status.
+    /// Returns the status of the switch.
     Status {},
-    /// Other faults on a link.
+    /// Changes the faults on a port's link.
     Fault {
-        /// The port's number, or the name of its machine.
+        /// A port number or machine name.
         port: String,
-        /// Which way; both if empty.
+        /// Empty means both directions.
         #[serde(default)]
         directions: Vec<Direction>,
-        /// Which faults.
         change: Change,
     },
-    /// A machine that listens instead of connecting: QEMU does so again when a switch has ended.
+    /// Connects to a machine that listens on its own socket. QEMU listens again after a switch exits, so this also
+    /// reconnects.
     Plug {
-        /// Its socket.
         socket: PathBuf,
-        /// How it sends and takes frames. Switches of older versions know only the default.
+        /// Older switches support only the default.
         #[serde(default, skip_serializing_if = "is_stream")]
         transport: Transport,
     },
-    /// Which transports it knows. Older versions refuse this.
+    /// Lists the supported transports. Older switches reject this request.
     Transports {},
 }
 
@@ -77,28 +76,24 @@ fn is_stream(transport: &Transport) -> bool {
     *transport == Transport::Stream
 }
 
-/// Its answer.
+/// A control response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Answer {
-    /// The switch.
     Status(Status),
-    /// The port whose faults were changed.
+    /// The port's state after a fault change.
     Port(PortStatus),
-    /// It is connected to the machine.
+    /// The switch connected to the machine.
     Plugged {},
-    /// The transports that it knows.
     Transports(Vec<Transport>),
-    /// Nothing was changed.
+    /// The request was rejected and nothing was changed.
     Refused(Refusal),
 }
 
-/// Why a switch does not do what it was asked for.
+/// The reason that the switch rejected a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
-    /// The reason.
     pub message: String,
-    /// The remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
@@ -109,65 +104,59 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// A switch at a moment.
+/// A snapshot of a switch's state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// Its process.
     pub pid: u32,
-    /// What its random faults follow from.
+    /// The random seed for fault injection.
     pub seed: u64,
-    /// Its number of ports.
+    /// The number of ports.
     pub size: usize,
-    /// Those that have or had a machine, and those with faults.
+    /// Only ports that have been used or have faults.
     pub ports: Vec<PortStatus>,
-    /// Who is behind them.
+    /// The learned MAC addresses.
     pub addresses: Vec<Learnt>,
 }
 
-/// A port.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PortStatus {
-    /// Its number, from 1.
+    /// Port numbers start at 1.
     pub number: usize,
-    /// The name of its machine, or of the last one.
+    /// The name of the current or most recent machine.
     pub name: Option<String>,
-    /// The machine's process.
+    /// The machine's process ID.
     pub pid: Option<u32>,
-    /// Whether a machine is plugged in.
     #[serde(rename = "connected")]
     pub is_connected: bool,
-    /// Whether it is a tunnel to another switch, or the last one was. Absent in the JSON of other ports.
+    /// Whether the current or most recent connection is a tunnel to another switch. Omitted from JSON when false.
     #[serde(rename = "trunk", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_trunk: bool,
-    /// What comes from the machine.
+    /// Traffic from the machine.
     pub from: DirectionStatus,
-    /// What goes to the machine.
+    /// Traffic to the machine.
     pub to: DirectionStatus,
 }
 
 impl PortStatus {
-    /// Whether its link is bad in one direction at least.
+    /// Returns whether either direction has faults.
     pub fn has_faults(&self) -> bool {
         [&self.from, &self.to].iter().any(|way| way.faults != Faults::default())
     }
 }
 
-/// One direction of a port's link, since the switch was started.
+/// Counters for one direction of a port since the switch started.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DirectionStatus {
-    /// Frames that the machine has sent, or got.
     pub frames: u64,
-    /// Their bytes.
     pub bytes: u64,
-    /// Frames that were lost by faults.
+    /// Frames discarded by injected faults.
     pub lost: u64,
-    /// Frames without room in a queue, and such that are none.
+    /// Frames discarded because a queue was full or they were malformed.
     pub dropped: u64,
-    /// What is wrong with it.
     pub faults: Faults,
 }
 
-/// Answers a line. `plug` connects to a machine; there is a port for it.
+/// Handles one request line. `plug` connects the switch to a machine's socket.
 pub fn answer(
     switch: &mut Switch,
     line: &[u8],
@@ -180,19 +169,19 @@ pub fn answer(
             change_faults(switch, &port, &directions, &change, now).map(Answer::Port)
         }
         Ok(Request::Transports {}) => Ok(Answer::Transports(vec![Transport::Stream, Transport::VhostUser])),
-        // A machine that waits for somebody to talk to would do so without end.
+        // Reject now, or QEMU would wait forever for a vhost-user back-end.
         Ok(Request::Plug { transport: Transport::VhostUser, .. }) if switch.is_full() => Err(Refusal {
-            message: "no port of the switch is free".to_owned(),
-            hint: Some("`stead switch run --size` gives it more".to_owned()),
+            message: "the switch has no free port".to_owned(),
+            hint: Some("restart the switch with a larger `stead switch run --size`".to_owned()),
         }),
         Ok(Request::Plug { socket, transport }) => match plug(&socket, transport) {
             Ok(()) => Ok(Answer::Plugged {}),
             Err(e) => {
-                let message = format!("the machine at {} cannot be connected: {e}", socket.display());
+                let message = format!("cannot connect to the machine at {}: {e}", socket.display());
                 Err(Refusal { message, hint: None })
             }
         },
-        Err(e) => Err(Refusal { message: format!("the request is not valid: {e}"), hint: None }),
+        Err(e) => Err(Refusal { message: format!("invalid request: {e}"), hint: None }),
     };
     answer.unwrap_or_else(Answer::Refused)
 }
@@ -207,12 +196,12 @@ fn change_faults(
     let index = switch.find(port).map_err(|several| match several[..] {
         [] => Refusal {
             message: format!("the switch has no port or machine {port:?}"),
-            hint: Some("`stead switch status SOCKET` shows ports and machines".to_owned()),
+            hint: Some("list the ports and machines with `stead switch status SOCKET`".to_owned()),
         },
         _ => {
             let numbers: Vec<String> = several.iter().map(|index| (index + 1).to_string()).collect();
-            let message = format!("{port} is at several ports: {}", numbers.join(", "));
-            Refusal { message, hint: Some("name one by its number".to_owned()) }
+            let message = format!("{port} is connected to several ports: {}", numbers.join(", "));
+            Refusal { message, hint: Some("specify the port by number".to_owned()) }
         }
     })?;
     let directions = if directions.is_empty() { &[Direction::From, Direction::To] } else { directions };
@@ -222,22 +211,19 @@ fn change_faults(
     Ok(switch.port_status(index))
 }
 
-/// The control socket of the switch at a socket.
+/// Returns the control socket path for the switch at `socket`.
 pub fn socket_of(socket: &Path) -> PathBuf {
     beside(socket, ".control")
 }
 
-/// The path of a switch's socket with something after it.
+/// Appends `suffix` to the socket path.
 pub(crate) fn beside(socket: &Path, suffix: &str) -> PathBuf {
     let mut path = socket.as_os_str().to_owned();
     path.push(suffix);
     path.into()
 }
 
-/// Asks the switch at a socket for its status.
-///
-/// # Errors
-/// None runs there.
+/// Queries the status of the switch at `socket`.
 pub fn status(socket: &Path) -> Result<Status, SwitchError> {
     match ask(socket, &Request::Status {})? {
         Answer::Status(status) => Ok(status),
@@ -245,10 +231,10 @@ pub fn status(socket: &Path) -> Result<Status, SwitchError> {
     }
 }
 
-/// Changes the faults of a port, by its number or the name of its machine. In both directions, if none is given.
+/// Changes the faults of a port, given by number or machine name. An empty `directions` means both.
 ///
 /// # Errors
-/// No switch runs there, it has no such port, or no link can have these faults.
+/// Fails if the switch is not running, the port does not exist, or the faults are invalid.
 pub fn fault(
     socket: &Path,
     port: String,
@@ -261,18 +247,20 @@ pub fn fault(
     }
 }
 
-/// Has a switch connect to a machine, which listens at a socket of its own. The connection that is returned ends with the machine's
-/// if that goes by [`Transport::VhostUser`], else at once.
+/// Requests that the switch connect to a machine that listens at `machine`.
+///
+/// With [`Transport::VhostUser`], the returned connection closes when the machine disconnects. Otherwise it closes
+/// immediately.
 ///
 /// # Errors
-/// No switch runs there, or no machine; or the switch does not know the transport, or has no port for it.
+/// Fails if the switch or the machine is not running, the transport is unsupported, or no port is free.
 pub fn plug(socket: &Path, machine: &Path, transport: Transport) -> Result<UnixStream, SwitchError> {
     let control = reach(socket)?;
     ask_over(&control, socket, &Request::Plug { socket: machine.to_owned(), transport })?;
     Ok(control)
 }
 
-/// Whether a switch runs at a socket that knows a transport.
+/// Returns whether a switch is running at `socket` and supports `transport`.
 pub fn knows(socket: &Path, transport: Transport) -> bool {
     matches!(ask(socket, &Request::Transports {}), Ok(Answer::Transports(known)) if known.contains(&transport))
 }
@@ -301,7 +289,7 @@ fn exchange(mut control: &UnixStream, request: &Request) -> io::Result<Answer> {
     Ok(serde_json::from_str(&answer)?)
 }
 
-/// A value as a line.
+/// Serializes `value` as one JSON line.
 pub(crate) fn line(value: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(value)?;
     line.push(b'\n');
@@ -324,7 +312,7 @@ mod tests {
         let mut ask = |line: &str| {
             let answer =
                 answer(&mut switch, line.as_bytes(), NOW, |_, _| Err(io::ErrorKind::NotFound.into()));
-            // It survives its way.
+            // The response must round-trip through JSON.
             assert_eq!(serde_json::from_slice::<Answer>(&super::line(&answer).unwrap()).unwrap(), answer);
             answer
         };
@@ -332,20 +320,20 @@ mod tests {
         let Answer::Port(port) = ask(request) else { panic!() };
         assert_eq!(port.to.faults, Faults { delay_us: 5, down: true, ..Faults::default() });
         assert_eq!((port.number, port.from.faults), (1, Faults::default()));
-        // A port without a machine may have faults before one comes.
+        // Faults can be set on a port before a machine connects.
         assert!(matches!(ask(r#"{"fault":{"port":"4","change":{"loss_percent":1}}}"#), Answer::Port(_)));
         let Answer::Status(status) = ask(r#"{"status":{}}"#) else { panic!() };
         assert_eq!((&status.ports[0], status.ports.len()), (&port, 4));
         let bad =
             |port: &str, change: &str| format!(r#"{{"fault":{{"port":"{port}","change":{{{change}}}}}}}"#);
         for (line, want) in [
-            (bad("db", ""), "db is at several ports: 2, 3"),
+            (bad("db", "db is connected to several ports: 2, 3"), "db is at several ports: 2, 3"),
             (bad("5", ""), "the switch has no port or machine \"5\""),
             (bad("1", r#""loss_percent":-1"#), "-1% is not between"),
-            (r#"{"plug":{"socket":"/s"}}"#.into(), "the machine at /s cannot be connected"),
-            (r#"{"plug":{"socket":"/s","transport":"post"}}"#.into(), "the request is not valid"),
-            (bad("1", r#""lost":1"#), "the request is not valid: unknown field `lost`"),
-            ("nonsense".into(), "the request is not valid"),
+            (r#"{"plug":{"socket":"/s"}}"#.into(), "cannot connect to the machine at /s"),
+            (r#"{"plug":{"socket":"/s","transport":"post"}}"#.into(), "invalid request"),
+            (bad("1", r#""lost":1"#), "invalid request: unknown field `lost`"),
+            ("garbage".into(), "invalid request"),
         ] {
             let Answer::Refused(refusal) = ask(&line) else { panic!("{line}") };
             assert!(refusal.message.starts_with(want), "{refusal}");

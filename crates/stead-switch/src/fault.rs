@@ -1,31 +1,30 @@
-//! Links that are bad on purpose: what the faults of one direction of a link mean for each of its frames.
+//! Fault injection for one direction of a link: delay, jitter, loss, duplication, reordering and rate limits.
 //!
-//! Owns no frames and no clock: [`Link::fate`] says when a frame arrives, and how often. The words for faults are the model's.
+//! [`Link::schedule`] decides when each frame arrives. The caller holds the frames and supplies the time. The fault
+//! settings are defined in `stead-model`.
 
 pub use stead_model::faults::{Change, FaultError, Faults, parse_percent, parse_rate, parse_time};
 
 use std::time::Duration;
 
-/// A frame that would wait longer for a slow link (`rate_bits`) is dropped: the buffer of a router of that speed.
+/// On a rate-limited link, frames that would queue for longer than this are dropped, like in a router's buffer.
 const RATE_QUEUE: Duration = Duration::from_millis(200);
-/// How much later a reordered frame arrives, so that those behind it overtake it.
+/// Extra delay for a reordered frame, so that later frames overtake it.
 const REORDERED_BY: Duration = Duration::from_millis(5);
-/// Bytes that one direction of a link may delay: 20 ms at 3 Gbit/s.
+/// Limit on delayed bytes per direction: 20 ms at 3 Gbit/s.
 const HELD_BYTES: usize = 8 << 20;
-/// What a delayed frame takes beside its own bytes.
+/// Bookkeeping overhead counted for each delayed frame.
 const HELD_OVERHEAD_BYTES: usize = 128;
 
-/// A seeded source of random numbers (SplitMix64): the same seed gives the same faults.
+/// A SplitMix64 random number generator. The same seed reproduces the same faults.
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 
 impl Random {
-    /// One with this seed.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The next 64 random bits.
     pub fn bits(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -33,60 +32,58 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Whether something happens that happens in so many of a hundred cases.
+    /// Returns true with a probability of `percent` percent.
     fn happens(&mut self, percent: f64) -> bool {
-        // 53 bits are what a number with a fraction holds.
+        // An f64 has 53 bits of precision.
         percent > 0.0 && (self.bits() >> 11) as f64 / (1u64 << 53) as f64 * 100.0 < percent
     }
 }
 
-/// What becomes of a frame on a link.
+/// The outcome for a frame that enters a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// It arrives, at that time and so often.
     Arrives {
-        /// When; not before now.
+        /// Never earlier than the current time.
         at: Duration,
-        /// Once or twice.
+        /// 1, or 2 if the frame is duplicated.
         copies: usize,
     },
-    /// The faults that were asked for take it.
+    /// Discarded by an injected fault.
     Lost,
-    /// There is no room to delay it.
+    /// Dropped because the delay queue is full.
     Full,
 }
 
-/// One direction of a link: its faults, and what they need to know of the frames before.
+/// The faults and queueing state of one direction of a link.
 #[derive(Debug)]
 pub struct Link {
     faults: Faults,
     random: Random,
-    /// Until then a link with a rate is busy.
+    /// When a rate-limited link finishes sending its queued frames.
     busy_until: Duration,
-    /// When the last frame arrives that kept its place.
+    /// The arrival time of the last in-order frame.
     last: Duration,
     held_bytes: usize,
 }
 
 impl Link {
-    /// A good one.
+    /// Creates a link without faults.
     pub fn new(random: Random) -> Self {
         let (busy_until, last) = (Duration::ZERO, Duration::ZERO);
         Self { faults: Faults::default(), random, busy_until, last, held_bytes: 0 }
     }
 
-    /// Its faults.
     pub fn faults(&self) -> &Faults {
         &self.faults
     }
 
-    /// Whether every frame arrives at once.
+    /// Returns whether the link has no faults.
     pub fn is_good(&self) -> bool {
         self.faults == Faults::default()
     }
 
-    /// Gives it other faults. Returns whether the frames that it delays stay delayed: a link without delays delivers them now,
-    /// and one that is down loses them.
+    /// Replaces the faults. Returns whether frames that are already delayed should stay queued. If not, the caller
+    /// delivers them now, or drops them if the link is down.
     pub fn change(&mut self, faults: Faults, now: Duration) -> bool {
         self.faults = faults;
         let keeps = faults.delays() && !faults.down;
@@ -96,7 +93,8 @@ impl Link {
         keeps
     }
 
-    /// What becomes of a frame of this length that enters now. Frames keep their order, except by jitter and reordering.
+    /// Decides the outcome for a frame of `bytes` bytes that enters the link at `now`. Only jitter and reordering
+    /// change the order of frames.
     pub fn fate(&mut self, bytes: usize, now: Duration) -> Fate {
         let faults = self.faults;
         if self.is_good() {
@@ -112,7 +110,7 @@ impl Link {
                 return Fate::Full;
             }
             let bits = (bytes * copies * 8) as f64;
-            // Even a link of one bit a second is done some day.
+            // This cannot overflow, even at one bit per second.
             self.busy_until =
                 self.busy_until.max(now) + Duration::from_secs_f64(bits / faults.rate_bits as f64);
             at = self.busy_until;
@@ -134,12 +132,12 @@ impl Link {
         Fate::Arrives { at, copies }
     }
 
-    /// A frame of this length is delayed from now on.
+    /// Accounts for a frame that was added to the delay queue.
     pub fn hold(&mut self, bytes: usize) {
         self.held_bytes += bytes + HELD_OVERHEAD_BYTES;
     }
 
-    /// A delayed frame of this length has left.
+    /// Accounts for a frame that left the delay queue.
     pub fn release(&mut self, bytes: usize) {
         self.held_bytes -= bytes + HELD_OVERHEAD_BYTES;
     }
@@ -207,7 +205,7 @@ mod tests {
             delay_us in 0u64..50_000,
             rate_bits in prop_oneof![Just(0), 1_000_000u64..1_000_000_000],
             loss_percent in 0.0..50.0,
-            // Delays that change meanwhile.
+            // The delay may change between frames.
             frames in proptest::collection::vec((1usize..2000, 0u64..5000, proptest::option::of(1u64..50_000)), 1..80),
         ) {
             let mut link = link(Faults { delay_us, rate_bits, loss_percent, ..Faults::default() });

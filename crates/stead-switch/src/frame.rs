@@ -1,34 +1,33 @@
-//! Frames in a stream of bytes, each after its length in four bytes (big endian), and the addresses at their beginning.
+//! Splits a byte stream into Ethernet frames, each preceded by a 4-byte big-endian length, and parses Ethernet headers.
 
 use stead_model::MacAddress;
 
-/// The longest frame in bytes. QEMU has the same limit (`NET_BUFSIZE`): an MTU of 65535, with all headers and tags.
+/// Matches QEMU's `NET_BUFSIZE`: an MTU of 65535 plus all headers and tags.
 pub const MAX_FRAME_BYTES: usize = 4096 + 65536;
-/// Bytes of the length before each frame.
+/// Size of the length prefix.
 pub const LENGTH_BYTES: usize = 4;
-/// Two addresses and the type.
+/// Two MAC addresses and the EtherType.
 const HEADER_BYTES: usize = 14;
-/// Types of frames with a VLAN tag: 802.1Q, and the outer tag of 802.1ad.
+/// The EtherTypes of 802.1Q and 802.1ad VLAN tags.
 const TAGGED: [[u8; 2]; 2] = [[0x81, 0x00], [0x88, 0xa8]];
 
-/// A length that no frame has. What follows it cannot be read: nothing shows where the next frame begins.
+/// An invalid length prefix. The stream cannot be resynchronized afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a frame of {0} bytes is announced, and the longest has {MAX_FRAME_BYTES}")]
+#[error("frame length {0} exceeds the maximum of {MAX_FRAME_BYTES} bytes")]
 pub struct TooLong(pub u32);
 
-/// Finds the frames in a stream that arrives in pieces. Keeps at most one frame.
+/// Reassembles frames from a stream that arrives in arbitrary chunks. Buffers at most one frame.
 #[derive(Debug, Default)]
 pub struct FrameReader {
-    /// The beginning of a frame, with its length, whose end has not arrived.
+    /// An incomplete frame, including its length prefix.
     partial: Vec<u8>,
 }
 
 impl FrameReader {
-    /// Takes the next piece of the stream, and calls `take` with each frame that ends in it. How the stream is cut into
-    /// pieces makes no difference.
+    /// Consumes the next chunk and calls `on_frame` for each frame that it completes.
     ///
     /// # Errors
-    /// A length is malformed. The frames before it have been taken; the stream is of no more use.
+    /// Fails on an invalid length, after delivering the frames before it. The stream is unusable afterwards.
     pub fn read(&mut self, mut bytes: &[u8], mut take: impl FnMut(&[u8])) -> Result<(), TooLong> {
         while !self.partial.is_empty() && !bytes.is_empty() {
             let whole = length(&self.partial)?.map_or(LENGTH_BYTES, |n| LENGTH_BYTES + n);
@@ -40,7 +39,7 @@ impl FrameReader {
                 self.partial.clear();
             }
         }
-        // Whole frames are not copied.
+        // Complete frames are delivered without copying.
         while let Some(n) = length(bytes)? {
             let Some((frame, rest)) = bytes[LENGTH_BYTES..].split_at_checked(n) else { break };
             take(frame);
@@ -51,21 +50,21 @@ impl FrameReader {
     }
 }
 
-/// Follows a stream that is passed on as it is, whole pieces at a time: checks its lengths, and knows where it stands.
+/// Validates the length prefixes of a stream and tracks frame boundaries, without buffering frames.
 #[derive(Debug, Default)]
 pub struct FrameWatch {
-    /// The length of the next frame, as far as it has arrived.
+    /// The part of the next length prefix that has arrived.
     length: [u8; LENGTH_BYTES],
     length_bytes: usize,
-    /// Bytes that the frame lacks.
+    /// Bytes remaining in the current frame.
     rest: usize,
 }
 
 impl FrameWatch {
-    /// Takes the next piece of the stream.
+    /// Consumes the next chunk.
     ///
     /// # Errors
-    /// A length is malformed; the stream is of no more use.
+    /// Fails on an invalid length. The stream is unusable afterwards.
     pub fn pass(&mut self, mut bytes: &[u8]) -> Result<(), TooLong> {
         loop {
             let passed = self.rest.min(bytes.len());
@@ -84,13 +83,13 @@ impl FrameWatch {
         }
     }
 
-    /// Whether the stream stands between two frames.
+    /// Returns whether the stream is at a frame boundary.
     pub fn is_between(&self) -> bool {
         self.length_bytes == 0 && self.rest == 0
     }
 }
 
-/// The length at the beginning of these bytes; `None` if it has not arrived.
+/// Parses the length prefix at the start of `bytes`. Returns `None` if it is incomplete.
 fn length(bytes: &[u8]) -> Result<Option<usize>, TooLong> {
     let Some(length) = bytes.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
     let length = u32::from_be_bytes(*length);
@@ -100,28 +99,26 @@ fn length(bytes: &[u8]) -> Result<Option<usize>, TooLong> {
     }
 }
 
-/// The length that goes before a frame.
+/// Returns the length prefix for `frame`.
 ///
 /// # Panics
-/// The frame is longer than [`MAX_FRAME_BYTES`], which no [`FrameReader`] gives.
+/// Panics if the frame is longer than [`MAX_FRAME_BYTES`]. Frames from a [`FrameReader`] never are.
 pub fn announced(frame: &[u8]) -> [u8; LENGTH_BYTES] {
-    assert!(frame.len() <= MAX_FRAME_BYTES, "a frame of {} bytes", frame.len());
+    assert!(frame.len() <= MAX_FRAME_BYTES, "frame of {} bytes is too long", frame.len());
     (frame.len() as u32).to_be_bytes()
 }
 
-/// What a switch reads of a frame.
+/// The Ethernet header fields that the switch uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Where it goes.
     pub destination: MacAddress,
-    /// Where it comes from.
     pub source: MacAddress,
-    /// The VLAN of its outermost tag; 0 without one.
+    /// The VLAN ID of the outermost tag, or 0 if the frame is untagged.
     pub vlan: u16,
 }
 
 impl Header {
-    /// Reads it; `None` for what is shorter than a header.
+    /// Returns `None` if the frame is shorter than an Ethernet header.
     pub fn of(frame: &[u8]) -> Option<Self> {
         let header = frame.first_chunk::<HEADER_BYTES>()?;
         let [d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5, t0, t1] = *header;
@@ -135,7 +132,7 @@ impl Header {
     }
 }
 
-/// Where the packet in a frame begins, behind all tags, and its type.
+/// Returns the offset and EtherType of the payload, skipping any VLAN tags.
 pub(crate) fn packet(frame: &[u8]) -> Option<(usize, [u8; 2])> {
     let mut at = HEADER_BYTES;
     loop {
@@ -147,7 +144,7 @@ pub(crate) fn packet(frame: &[u8]) -> Option<(usize, [u8; 2])> {
     }
 }
 
-/// Whether an address means several stations: multicast and broadcast.
+/// Returns whether `address` is a multicast or broadcast address.
 pub fn is_group(address: MacAddress) -> bool {
     address.0[0] & 1 == 1
 }
@@ -214,8 +211,8 @@ mod tests {
         let mut frame = [[0xff; 6], [2, 0, 0, 0, 0, 1]].concat();
         assert_eq!(Header::of(&frame), None);
         frame.extend([0x81, 0x00]);
-        assert_eq!(Header::of(&frame).unwrap().vlan, 0, "a tag that is cut off");
-        // The priority above the VLAN is no part of it.
+        assert_eq!(Header::of(&frame).unwrap().vlan, 0, "a truncated tag is ignored");
+        // The priority bits are not part of the VLAN ID.
         frame.extend([0xe0, 0x2a, 0x08, 0x00]);
         let header = Header::of(&frame).unwrap();
         assert!(is_group(header.destination) && !is_group(header.source));

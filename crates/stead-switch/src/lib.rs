@@ -1,22 +1,22 @@
-//! An Ethernet switch for machines, in a process of its own and without root.
+//! A rootless userspace Ethernet switch for virtual machines.
 //!
-//! QEMU's `stream` interfaces plug into it over a Unix socket, and its `vhost-user` interfaces have it take frames from the machine's
-//! memory ([`vhost`]), which is faster. It learns addresses, floods what it does not know, and makes links bad on request. A second
-//! socket beside the first takes requests ([`control`]).
+//! QEMU connects over a Unix socket, with either the `stream` netdev or the faster `vhost-user` netdev ([`vhost`]),
+//! which shares guest memory. The switch learns MAC addresses, floods unknown destinations and injects link faults on
+//! request. A second socket serves the [`control`] protocol.
 //!
 //! ```text
-//! machine ──▶ frame ──▶ fault (from) ──▶ table: which ports ──▶ fault (to) ──▶ queue ──▶ machine
+//! machine ──▶ frame ──▶ fault (from) ──▶ MAC table ──▶ fault (to) ──▶ queue ──▶ machine
 //! ```
 //!
-//! Everything between the two sockets of a frame is [`switch::Switch`], which opens none: bytes, time and randomness come in
-//! as arguments. A frame whose checksum or division into packets was left to others ([`offload`]) stays so until somebody gets it who
-//! cannot do without. [`server`] is the one thread that reads, writes and waits. Everything has a bound: a queue or table that is
-//! full drops and counts, and no port waits for another.
+//! [`switch::Switch`] holds the forwarding logic and does no I/O: frames, time and randomness are arguments. [`server`]
+//! does all I/O on one thread. Checksum and segmentation offloads ([`offload`]) are passed through unless the receiver
+//! does not support them. Every queue and table is bounded; when one is full, frames are dropped and counted, and no
+//! port blocks another.
 //!
-//! A port may be a trunk: a tunnel to another switch. Every two switches of a LAN are connected by one, so what came by a trunk
-//! never leaves by a trunk, and nothing goes round.
+//! A trunk port is a tunnel to another switch. The switches of a LAN form a full mesh, so a frame from a trunk is never
+//! sent to another trunk (split horizon), which prevents loops.
 //!
-//! Does not own how machines are started or what they are told about their network.
+//! Starting machines and configuring their networks is left to other crates.
 
 pub mod control;
 pub mod error;

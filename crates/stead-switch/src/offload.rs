@@ -1,24 +1,23 @@
-//! What a machine leaves to others of a frame that it sends: the checksum, and the division of much data into packets.
+//! Checksum offload and TCP segmentation offload (TSO) for virtio-net.
 //!
-//! Between two machines that can both do without, such a frame stays as it is: it never is on a wire. For everybody else
-//! [`Offload::finish`] makes the packets of it, as a network card would.
+//! Offloaded frames pass unchanged between two machines that support the offload. For any other receiver,
+//! [`Offload::finish`] computes checksums and segments the frame, as a NIC would.
 
 use crate::frame::packet;
 
-/// Bytes of the header that goes before a frame in a machine's memory (virtio 1.2, 5.1.6). Its last two count the buffers that a
-/// frame has filled.
+/// Size of `struct virtio_net_hdr` (virtio 1.2, 5.1.6). Its last two bytes are `num_buffers`.
 pub const HEADER_BYTES: usize = 12;
-/// Flag: the checksum is for the receiver of this header to complete.
+/// Header flag: the receiver must complete the checksum.
 const NEEDS_CHECKSUM: u8 = 1;
-/// Kinds of data that are to be divided: TCP over IPv4 and over IPv6.
+/// Values of `gso_type`.
 const TCP4: u8 = 1;
 const TCP6: u8 = 4;
-/// Flag of such a kind: the sender has reduced its congestion window, which only the first packet says.
+/// Flag in `gso_type`: the TCP CWR bit is set, and only the first segment may carry it.
 const ECN: u8 = 0x80;
 
-/// Linux takes no smaller segments either (`TCP_MIN_GSO_SIZE`): each costs all the headers.
+/// Matches Linux's `TCP_MIN_GSO_SIZE`. Every segment repeats all headers, so tiny ones are expensive.
 const MIN_SEGMENT_BYTES: usize = 8;
-/// Each packet gets a copy of the headers. Linux has room for 320 bytes of them (MAX_TCP_HEADER).
+/// Limit on the headers copied into each segment. Linux reserves 320 bytes (MAX_TCP_HEADER).
 const MAX_HEADERS_BYTES: usize = 512;
 const ETHERNET_BYTES: usize = 14;
 const IPV4: [u8; 2] = [0x08, 0x00];
@@ -27,58 +26,59 @@ const IPV6: [u8; 2] = [0x86, 0xdd];
 const IPV6_BYTES: usize = 40;
 const TCP: u8 = 6;
 const TCP_BYTES: usize = 20;
-/// Where TCP has its checksum.
+/// Offset of the checksum in the TCP header.
 const TCP_CHECKSUM: usize = 16;
-/// Flags of TCP.
+/// TCP flags.
 const FIN: u8 = 0x01;
 const PSH: u8 = 0x08;
 const CWR: u8 = 0x80;
 
-/// What is still to be done with a frame. Everything in it has been checked against that frame; the default is nothing.
+/// The pending offloads of a frame, validated against that frame. The default is none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Offload {
     checksum: Option<Checksum>,
-    /// Only with a checksum.
+    /// Segmentation requires checksum offload.
     segments: Option<Segments>,
 }
 
-/// A checksum whose field has the sum of the pseudo header so far. Positions are bytes from the frame's beginning.
+/// A partial checksum whose field holds the pseudo-header sum. Offsets are from the start of the frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Checksum {
-    /// Where the bytes begin that it covers; they go to the frame's end.
+    /// `csum_start`. The checksum covers everything from here to the end of the frame.
     start: usize,
-    /// Its field.
+    /// `csum_start` plus `csum_offset`.
     field: usize,
 }
 
-/// A TCP segment with more data than a packet holds.
+/// Segmentation parameters for a TCP frame whose payload exceeds one packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Segments {
-    /// Where the IP header begins.
+    /// Offset of the IP header.
     ip: usize,
-    /// Where the data begin.
+    /// Offset of the TCP payload.
     data: usize,
-    /// Bytes of data in a packet; the last may have fewer.
+    /// `gso_size`: payload bytes per segment. The last segment may be shorter.
     size: usize,
     is_ipv6: bool,
     has_ecn: bool,
 }
 
-/// What a machine takes that is not finished.
+/// The offloads that a machine accepts on receive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Accepted {
-    /// Frames without a checksum.
+    /// VIRTIO_NET_F_GUEST_CSUM.
     pub checksum: bool,
-    /// Much data of TCP over IPv4.
+    /// VIRTIO_NET_F_GUEST_TSO4.
     pub tcp4: bool,
-    /// Much data of TCP over IPv6.
+    /// VIRTIO_NET_F_GUEST_TSO6.
     pub tcp6: bool,
-    /// Much data of TCP with congestion notification.
+    /// VIRTIO_NET_F_GUEST_ECN.
     pub ecn: bool,
 }
 
 impl Offload {
-    /// Reads the header of a frame. `None` if it asks for something that is not offered, or that the frame does not allow.
+    /// Parses a virtio-net header. Returns `None` if it requests an unsupported offload or is inconsistent with the
+    /// frame.
     pub fn read(header: &[u8; HEADER_BYTES], frame: &[u8]) -> Option<Self> {
         let word = |at: usize| usize::from(u16::from_le_bytes([header[at], header[at + 1]]));
         let [flags, kind, ..] = *header;
@@ -95,11 +95,11 @@ impl Offload {
         Some(Self { checksum, segments })
     }
 
-    /// The header that says the same to the frame's receiver, for a frame in one buffer.
+    /// Builds the virtio-net header for the receiver, with `num_buffers` set to 1.
     pub fn header(&self) -> [u8; HEADER_BYTES] {
         let mut header = [0; HEADER_BYTES];
         let mut set = |at: usize, value: usize| {
-            // They were read from such fields, or are known to fit.
+            // The cast is lossless: the values came from 16-bit fields or were range-checked.
             header[at..at + 2].copy_from_slice(&(value as u16).to_le_bytes());
         };
         set(10, 1);
@@ -116,12 +116,12 @@ impl Offload {
         header
     }
 
-    /// Whether nothing is left to be done.
+    /// Returns whether the frame needs no further processing.
     pub fn is_none(&self) -> bool {
         self.checksum.is_none()
     }
 
-    /// Whether such a frame can stay as it is for a machine.
+    /// Returns whether a receiver with the `accepted` offloads can take the frame unchanged.
     pub fn is_within(&self, accepted: Accepted) -> bool {
         let segments = self.segments.is_none_or(|segments| {
             (if segments.is_ipv6 { accepted.tcp6 } else { accepted.tcp4 })
@@ -130,14 +130,14 @@ impl Offload {
         segments && (accepted.checksum || self.checksum.is_none())
     }
 
-    /// How many packets a frame of this length becomes on a wire, and how many bytes they have.
+    /// Returns the number of packets and total bytes that a frame of `bytes` bytes has after segmentation.
     pub fn on_wire(&self, bytes: usize) -> (u64, u64) {
         let Some(Segments { data, size, .. }) = self.segments else { return (1, bytes as u64) };
         let packets = (bytes - data).div_ceil(size);
         (packets as u64, (bytes + (packets - 1) * data) as u64)
     }
 
-    /// Calls `take` with each packet that a frame becomes on a wire. They are made in `packet`.
+    /// Completes checksums and segments `frame`, calling `on_packet` for each result. `packet` is scratch space.
     pub fn finish(&self, frame: &[u8], packet: &mut Vec<u8>, mut take: impl FnMut(&[u8])) {
         let Some((checksum, segments)) = self.checksum.zip(self.segments) else {
             packet.clear();
@@ -163,7 +163,7 @@ impl Offload {
             if number < last {
                 tcp[13] &= !(FIN | PSH);
             }
-            // The pseudo header has the length of TCP's part.
+            // The pseudo-header includes the TCP length, which has changed.
             let (old, new) = (frame.len() - checksum.start, tcp.len());
             let partial = u16::from_be_bytes([tcp[TCP_CHECKSUM], tcp[TCP_CHECKSUM + 1]]);
             let partial = fold(u64::from(partial) + u64::from(!fold(old as u64)) + new as u64);
@@ -177,7 +177,7 @@ impl Offload {
 impl Checksum {
     fn complete(self, frame: &mut [u8]) {
         let sum = match !sum(&frame[self.start..]) {
-            // UDP has another use for zero, which is the same number here.
+            // In UDP, zero means "no checksum". 0xffff is the same value in ones' complement.
             0 => 0xffff,
             sum => sum,
         };
@@ -186,7 +186,7 @@ impl Checksum {
 }
 
 impl Segments {
-    /// `Some(None)` if a frame has no more data than one packet.
+    /// Returns `None` if the headers are invalid, and `Some(None)` if the payload fits in one packet.
     fn read(frame: &[u8], checksum: Checksum, kind: u8, size: usize) -> Option<Option<Self>> {
         let (ip, protocol) = packet(frame)?;
         let (tcp, is_ipv6) = (checksum.start, kind & !ECN == TCP6);
@@ -207,7 +207,7 @@ impl Segments {
         if !is_ip || !is_tcp {
             return None;
         }
-        // The packets can say how long they are, and the next header where the data begin.
+        // Each segment's length must fit the IP length field, and the header length must be bounded.
         let longest = usize::from(u16::MAX);
         let fits = size >= MIN_SEGMENT_BYTES && data - ip + size <= longest && data <= MAX_HEADERS_BYTES;
         let segments = Self { ip, data, size, is_ipv6, has_ecn: kind & ECN != 0 };
@@ -218,7 +218,7 @@ impl Segments {
         (if self.is_ipv6 { TCP6 } else { TCP4 }) | if self.has_ecn { ECN } else { 0 }
     }
 
-    /// Gives the packet with this number its length, and what IPv4 has besides.
+    /// Updates the IP header of segment `number`: its length, and for IPv4 also its ID and checksum.
     fn fit_ip(self, packet: &mut [u8], number: usize) {
         let ip = &mut packet[self.ip..];
         let length = ip.len();
@@ -235,16 +235,16 @@ impl Segments {
     }
 }
 
-/// Adds to a number of two or four bytes, which starts over at its end.
+/// Adds to a big-endian field of two or four bytes, with wraparound.
 fn add(field: &mut [u8], more: usize) {
     let old = field.iter().fold(0, |number: u32, byte| number << 8 | u32::from(*byte));
     let new = old.wrapping_add(more as u32).to_be_bytes();
     field.copy_from_slice(&new[4 - field.len()..]);
 }
 
-/// The sum of an Internet checksum (RFC 1071).
+/// Computes the ones' complement sum of RFC 1071.
 fn sum(bytes: &[u8]) -> u16 {
-    // In the order of this processor, whose bytes are swapped once at the end.
+    // Sum in native byte order, and swap once at the end.
     let (words, rest) = bytes.as_chunks::<4>();
     let mut last = [0; 4];
     last[..rest.len()].copy_from_slice(rest);
@@ -252,7 +252,7 @@ fn sum(bytes: &[u8]) -> u16 {
     u16::from_be(fold(words.iter().map(word).sum::<u64>() + word(&last)))
 }
 
-/// Sixteen bits of a sum, with the carries added again.
+/// Folds the carries of a sum into 16 bits.
 fn fold(mut sum: u64) -> u16 {
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
@@ -265,7 +265,7 @@ pub(crate) mod tests {
     use super::*;
     use proptest::{collection::vec, prelude::*};
 
-    /// A large segment as a guest's kernel gives it to its card.
+    /// A TSO frame as a guest kernel would send it.
     #[derive(Debug, Clone)]
     pub(crate) struct Large {
         pub is_ipv6: bool,
@@ -287,7 +287,7 @@ pub(crate) mod tests {
             Self { is_ipv6, tags, ip_options, tcp_options, id, sequence, flags, size, data }
         }
 
-        /// Its header and its frame.
+        /// Returns the virtio-net header and the frame.
         pub(crate) fn sent(&self) -> ([u8; HEADER_BYTES], Vec<u8>) {
             let mut frame = [[2, 0, 0, 0, 0, 2], [2, 0, 0, 0, 0, 1]].concat();
             for tag in &self.tags {
@@ -330,7 +330,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// Adds 16 bits after the other, as the RFC says it.
+    /// A straightforward RFC 1071 sum, as the reference implementation.
     fn plain_sum(bytes: &[u8]) -> u16 {
         let mut sum = 0;
         for pair in bytes.chunks(2) {
@@ -345,7 +345,7 @@ pub(crate) mod tests {
         plain_sum(&[addresses, &[0, TCP], &(tcp_bytes as u16).to_be_bytes()].concat())
     }
 
-    /// Checks a packet's lengths and checksums as its receiver does. Returns its id, sequence number, flags and data.
+    /// Verifies a packet's lengths and checksums, and returns its IP ID, sequence number, flags and payload.
     pub(crate) fn received(packet: &[u8]) -> (u16, u32, u8, Vec<u8>) {
         let (ip, protocol) = super::packet(packet).unwrap();
         let ip = &packet[ip..];
@@ -355,12 +355,12 @@ pub(crate) mod tests {
         } else {
             assert_eq!(usize::from(u16::from_be_bytes([ip[2], ip[3]])), ip.len());
             let header = usize::from(ip[0] & 0xf) * 4;
-            assert_eq!(plain_sum(&ip[..header]), 0xffff, "checksum of IPv4");
+            assert_eq!(plain_sum(&ip[..header]), 0xffff, "invalid IPv4 checksum");
             (header, u16::from_be_bytes([ip[4], ip[5]]))
         };
         let tcp = &ip[header..];
         let pseudo = pseudo_header(ip, tcp.len());
-        assert_eq!(plain_sum(&[&pseudo.to_be_bytes(), tcp].concat()), 0xffff, "checksum of TCP");
+        assert_eq!(plain_sum(&[&pseudo.to_be_bytes(), tcp].concat()), 0xffff, "invalid TCP checksum");
         let sequence = u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]);
         (id, sequence, tcp[13], tcp[usize::from(tcp[12] >> 4) * 4..].to_vec())
     }
@@ -401,15 +401,15 @@ pub(crate) mod tests {
                 data.extend(part);
             }
             prop_assert_eq!(&data, &large.data);
-            // The next machine reads the same of it.
+            // The header round-trips.
             prop_assert_eq!(Offload::read(&offload.header(), &frame), Some(offload));
         }
 
-        /// A guest's header may say anything of any frame.
+        /// The guest controls both the header and the frame.
         #[test]
         fn nonsense_is_refused_or_done(header: [u8; HEADER_BYTES], large in large(), cut in 0usize..200, bits: u8) {
             let (mut own, frame) = large.sent();
-            // One that is nearly right goes further than one that is random.
+            // A nearly valid header reaches more code than a random one.
             for (bit, byte) in own.iter_mut().enumerate() {
                 if bits >> (bit % 8) & 1 == 1 {
                     *byte = header[bit];
@@ -449,7 +449,7 @@ pub(crate) mod tests {
         );
         assert!(!ipv6.is_within(Accepted { tcp6: false, ..all }));
         assert!(small.is_within(Accepted { checksum: true, ..Accepted::default() }));
-        // Large datagrams are not offered to machines.
+        // UDP fragmentation offload is not supported.
         let (mut header, frame) = Large::new(9000).sent();
         header[1] = 3;
         assert_eq!(Offload::read(&header, &frame), None);

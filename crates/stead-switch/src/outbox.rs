@@ -1,55 +1,54 @@
-//! Bytes that wait until a socket takes them, or frames that wait until a machine's memory has room.
+//! The transmit queue of a port: bytes waiting for a socket, or frames waiting for guest buffers.
 
 use crate::frame::LENGTH_BYTES;
 use std::io::{self, Write};
 
-/// Memory that an empty outbox keeps: what a port usually gets between two writes.
+/// Capacity that an empty outbox retains, enough for the typical traffic between two writes.
 const KEPT_BYTES: usize = 256 << 10;
 
-/// Bytes on their way to a socket that does not block. Several frames leave in one system call.
+/// A write buffer for a non-blocking socket. It batches several frames into one system call.
 #[derive(Debug, Default)]
 pub struct Outbox {
     bytes: Vec<u8>,
-    /// How many of them have been written.
+    /// Offset of the first unwritten byte.
     written: usize,
 }
 
 impl Outbox {
-    /// Bytes that wait.
+    /// Returns the number of queued bytes.
     pub fn len(&self) -> usize {
         self.bytes.len() - self.written
     }
 
-    /// Whether nothing waits.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Adds some.
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Forgets what waits.
+    /// Discards the queued bytes.
     pub fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.shrink_to(KEPT_BYTES);
         self.written = 0;
     }
 
-    /// The first frame, when whole ones wait, each after its length.
+    /// Returns the first frame. The outbox must contain only complete, length-prefixed frames.
     pub fn first(&mut self) -> Option<&mut [u8]> {
         let (length, rest) = self.bytes[self.written..].split_first_chunk_mut::<LENGTH_BYTES>()?;
         rest.get_mut(..u32::from_be_bytes(*length) as usize)
     }
 
-    /// Forgets the first frame.
+    /// Removes the first frame.
     pub fn take_first(&mut self) {
         self.written += self.first().map_or(0, |frame| LENGTH_BYTES + frame.len());
         self.make_room();
     }
 
-    /// What waits is moved only once it is the smaller half: each byte once on average.
+    /// Moves the queued bytes to the front once more than half the buffer is consumed, so each byte is moved once on
+    /// average.
     fn make_room(&mut self) {
         if self.is_empty() {
             self.clear();
@@ -59,10 +58,7 @@ impl Outbox {
         }
     }
 
-    /// Writes what the socket takes now.
-    ///
-    /// # Errors
-    /// The peer has gone.
+    /// Writes as much as the socket accepts without blocking.
     pub fn write_to(&mut self, mut socket: impl Write) -> io::Result<()> {
         while !self.is_empty() {
             match socket.write(&self.bytes[self.written..]) {
@@ -86,7 +82,7 @@ impl Outbox {
 mod tests {
     use super::*;
 
-    /// Takes three bytes at a time, and none every second time.
+    /// Accepts three bytes per call, and returns `WouldBlock` on every second call.
     struct Slow(Vec<u8>, bool);
     impl Write for Slow {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -1,4 +1,4 @@
-//! Who is at the other end of a socket.
+//! Connects to switches and machines, and identifies the process at the other end of a socket.
 
 use crate::switch::Machine;
 use rustix::fs::{Mode, OFlags};
@@ -18,28 +18,22 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-/// The beginning of the own address of a socket whose machine is named after it.
+/// Prefix of the abstract socket address through which a machine announces its name.
 const MACHINE: &str = "stead-machine/";
-/// The same of a tunnel to another switch, which is named after that.
+/// Prefix of the abstract socket address through which a trunk announces the remote switch's name.
 const TRUNK: &str = "stead-trunk/";
 
-/// Bytes that are read of a command line. A machine's name is near the beginning.
+/// How much of a command line is read. QEMU's `-name` option is near the start.
 const COMMAND_LINE_BYTES: u64 = 16 << 10;
-/// A name is cut after so many characters.
+/// Longer names are truncated.
 const NAME_CHARS: usize = 64;
 
-/// Connects a machine to a switch, under its name: the process that does so may be called something else. Does not wait.
-///
-/// # Errors
-/// No switch runs there.
+/// Connects to a switch as `machine`, regardless of the name of the calling process. The socket is non-blocking.
 pub fn connect(switch: &Path, machine: &str) -> io::Result<UnixStream> {
     connect_as(MACHINE, switch, machine)
 }
 
-/// Connects a tunnel to a switch, under the name of the switch at its other end. Does not wait.
-///
-/// # Errors
-/// No switch runs there.
+/// Connects a trunk to a switch. `other` names the remote switch. The socket is non-blocking.
 pub fn connect_trunk(switch: &Path, other: &str) -> io::Result<UnixStream> {
     connect_as(TRUNK, switch, other)
 }
@@ -55,14 +49,14 @@ fn connect_as(kind: &str, switch: &Path, name: &str) -> io::Result<UnixStream> {
     Ok(socket.into())
 }
 
-/// Connects to a machine that listens. Does not wait.
+/// Connects to a machine's listening socket. The socket is non-blocking.
 pub fn reach(machine: &Path) -> io::Result<UnixStream> {
     let socket = socket()?;
     connect_by_folder(&socket, machine)?;
     Ok(socket.into())
 }
 
-/// Connects to a path of any length: the kernel takes 107 bytes.
+/// Connects through a directory descriptor, to avoid the 107-byte limit on socket paths.
 fn connect_by_folder(socket: &OwnedFd, path: &Path) -> io::Result<()> {
     let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -75,7 +69,7 @@ fn socket() -> rustix::io::Result<OwnedFd> {
     socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)
 }
 
-/// The process that connected, and the name of its machine, or its own.
+/// Identifies the connected process and its machine name. Falls back to the process name.
 pub fn machine(socket: &UnixStream) -> Machine {
     let Ok(credentials) = socket_peercred(socket) else { return Machine::default() };
     let pid = credentials.pid.as_raw_nonzero().get().unsigned_abs();
@@ -96,7 +90,7 @@ pub fn machine(socket: &UnixStream) -> Machine {
     Machine { name, pid: Some(pid), is_trunk }
 }
 
-/// The name in a command line of QEMU: that after `stead:` in `stead machine run`'s.
+/// Extracts the `-name` option from a QEMU command line, without the `stead:` prefix.
 fn named(command_line: &str) -> Option<String> {
     let mut words = command_line.split('\0').skip_while(|word| *word != "-name").skip(1);
     let name = words.next()?.split(',').next()?;

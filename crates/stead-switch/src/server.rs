@@ -1,8 +1,7 @@
-//! The switch on its sockets: one thread that waits for all of them at once.
+//! The switch's single-threaded event loop.
 //!
-//! A read takes as many frames as have arrived, and a write as many as wait, so that the number of system calls falls as
-//! traffic rises. It speaks to epoll itself: by tokio, the same switch takes a quarter more processor time for each frame,
-//! and timers are whole milliseconds.
+//! Reads and writes are batched, so there are fewer system calls per frame as traffic grows. It uses epoll directly:
+//! with tokio, each frame takes 25% more CPU time, and timers have only millisecond resolution.
 
 use crate::{
     control::{self, MAX_REQUEST_BYTES, Transport},
@@ -35,47 +34,41 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Ports of the largest switch. One whose machine's memory is used takes up to eleven files: with many of them, the process needs more
-/// than the 1024 that it may usually have open.
+/// Maximum number of ports. A vhost-user port uses up to eleven file descriptors, so a large switch needs more than the
+/// default limit of 1024.
 pub const MAX_SIZE: usize = 512;
-/// Bytes that are read at once: all that a socket holds at Linux' usual limits.
+/// Matches the socket buffer under the default Linux limits.
 const READ_BYTES: usize = 256 << 10;
-/// Requests that are answered at the same time.
+/// Limit on concurrent control connections.
 const CLIENTS: usize = 16;
-/// How often one machine's frames are taken before others have their turn.
+/// Batches of frames to take from one machine before serving the others.
 const TURNS: usize = 4;
-/// Events that are taken from the kernel at once.
+/// Events fetched per `epoll_wait` call.
 const EVENTS: usize = 64;
 
-/// What a switch is to be.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
     /// Number of ports, up to [`MAX_SIZE`].
     pub size: usize,
-    /// What its random faults follow from; a random one if absent.
+    /// Seed for fault injection. Chosen at random if `None`.
     pub seed: Option<u64>,
 }
 
-/// Something that has happened to a machine's link.
+/// A change in a port's connection, for logging.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A machine is plugged in.
     Connected {
-        /// The port's number.
         port: usize,
-        /// The machine.
         machine: Machine,
     },
-    /// A machine's connection has ended.
     Gone {
-        /// The port's number.
         port: usize,
-        /// Why, unless the machine has closed it.
+        /// `None` if the machine closed the connection.
         why: Option<String>,
     },
-    /// A machine found no free port.
+    /// A machine was rejected because all ports are in use.
     NoPort(Machine),
-    /// A connection could not be accepted.
+    /// accept(2) failed.
     NotAccepted(String),
 }
 
@@ -84,26 +77,25 @@ impl fmt::Display for Event {
         match self {
             Self::Connected { port, machine } => write!(f, "port {port}: {machine} is connected"),
             Self::Gone { port, why: None } => write!(f, "port {port}: disconnected"),
-            Self::Gone { port, why: Some(why) } => write!(f, "port {port}: disconnected, because {why}"),
-            Self::NoPort(machine) => write!(f, "{machine} is refused: no port is free (--size gives more)"),
-            Self::NotAccepted(why) => write!(f, "a connection is not accepted: {why}"),
+            Self::Gone { port, why: Some(why) } => write!(f, "port {port}: disconnected: {why}"),
+            Self::NoPort(machine) => write!(f, "rejected {machine}: no free port (increase --size)"),
+            Self::NotAccepted(why) => write!(f, "cannot accept a connection: {why}"),
         }
     }
 }
 
-/// Ends a running switch, from any thread.
+/// Stops a running switch from any thread.
 #[derive(Debug, Clone)]
 pub struct Stopper(Arc<OwnedFd>);
 
 impl Stopper {
-    /// Ends it.
     pub fn stop(&self) {
-        // It fails only when it has been asked 2^64 times.
+        // The write can fail only if the eventfd counter overflows.
         let _ = rustix::io::write(&*self.0, &1u64.to_ne_bytes());
     }
 }
 
-/// A switch with its sockets, which are there as long as it is.
+/// A switch and its sockets. The socket files are removed on drop.
 #[derive(Debug)]
 pub struct Server {
     sockets: Sockets,
@@ -111,7 +103,7 @@ pub struct Server {
     start: Instant,
     epoll: Arc<OwnedFd>,
     timer: OwnedFd,
-    /// When the timer ends.
+    /// The timer's current deadline.
     alarm: Option<Duration>,
     stop: Stopper,
     links: Vec<Option<Link>>,
@@ -119,26 +111,26 @@ pub struct Server {
     buffer: Vec<u8>,
 }
 
-/// The connection of a machine.
+/// A machine's connection.
 #[derive(Debug)]
 enum Link {
-    /// It sends and takes frames over its socket.
+    /// Frames are exchanged over the socket.
     Stream { socket: Socket, reader: FrameReader },
-    /// They are in its memory.
+    /// Frames are exchanged through virtqueues.
     Memory {
         guest: Box<Guest>,
-        /// Ends with this, so that whoever had the machine connected knows.
+        /// The control connection that requested the plug. Closing it notifies the client of the disconnect.
         _asker: Option<UnixStream>,
     },
 }
 
-/// A machine that a client has had connected.
+/// A connection to a machine that is not yet assigned to a port.
 struct Plugged {
     stream: UnixStream,
     transport: Transport,
 }
 
-/// The connection of somebody who asks.
+/// A control connection.
 #[derive(Debug)]
 struct Client {
     socket: Socket,
@@ -146,7 +138,7 @@ struct Client {
     answer: Outbox,
 }
 
-/// A connection that epoll watches.
+/// A connection registered with epoll.
 #[derive(Debug)]
 struct Socket {
     stream: UnixStream,
@@ -154,7 +146,7 @@ struct Socket {
     interest: epoll::EventFlags,
 }
 
-/// What an event is about.
+/// Identifies the source of an epoll event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Token {
     Stop,
@@ -163,9 +155,9 @@ enum Token {
     Control,
     Client(usize),
     Link(usize),
-    /// A machine's memory has room.
+    /// The guest added receive buffers.
     Room(usize),
-    /// There are frames in a machine's memory.
+    /// The guest has frames to transmit.
     Frames(usize),
 }
 
@@ -221,10 +213,10 @@ impl Socket {
 }
 
 impl Server {
-    /// Makes the sockets. From now on machines can connect; frames move in [`Server::run`].
+    /// Creates the sockets. Machines can connect immediately, but frames are only forwarded by [`Server::run`].
     ///
     /// # Errors
-    /// A switch runs there, or no socket can be made there.
+    /// Fails if a switch is already running at `socket`, or the socket cannot be created.
     pub fn bind(socket: &Path, options: Options) -> Result<Self, SwitchError> {
         let seed = match options.seed {
             Some(seed) => seed,
@@ -239,7 +231,7 @@ impl Server {
         for (fd, token, flags) in [
             (stop.as_fd(), Token::Stop, level),
             (timer.as_fd(), Token::Timer, level),
-            // A connection that cannot be accepted, for want of files, must not wake the switch for ever.
+            // Edge-triggered, so that running out of file descriptors does not cause a busy loop.
             (sockets.machines.as_fd(), Token::Machines, edge),
             (sockets.control.as_fd(), Token::Control, edge),
         ] {
@@ -260,20 +252,19 @@ impl Server {
         })
     }
 
-    /// Where machines connect.
+    /// Returns the path that machines connect to.
     pub fn socket(&self) -> &Path {
         self.sockets.path()
     }
 
-    /// What ends it.
     pub fn stopper(&self) -> Stopper {
         self.stop.clone()
     }
 
-    /// Moves frames until it is stopped. A link that fails ends alone.
+    /// Forwards frames until stopped. An error on one connection closes only that connection.
     ///
     /// # Errors
-    /// The kernel does not let it wait.
+    /// Fails if epoll or the timer fails.
     pub fn run(mut self, mut notify: impl FnMut(Event)) -> Result<(), SwitchError> {
         let mut events = Vec::with_capacity(EVENTS);
         loop {
@@ -284,7 +275,7 @@ impl Server {
             for event in events.drain(..) {
                 match Token::of(event.data) {
                     Token::Stop => return Ok(()),
-                    // What is due is delivered after all events.
+                    // Delayed frames are delivered below, after all events.
                     Token::Timer => {}
                     Token::Machines => self.accept_machines(&mut notify),
                     Token::Control => self.accept_clients(&mut notify),
@@ -346,7 +337,7 @@ impl Server {
         }
     }
 
-    /// Takes what a machine has sent over its socket.
+    /// Reads frames or vhost-user messages from a machine's socket.
     fn read(&mut self, index: usize, notify: &mut impl FnMut(Event)) {
         let now = self.start.elapsed();
         let end = match &mut self.links[index] {
@@ -354,7 +345,7 @@ impl Server {
             Some(Link::Memory { guest, .. }) => match guest.converse() {
                 Ok(()) => {
                     self.switch.set_form(index, guest.form());
-                    // A ring may just have been started.
+                    // A message may have started a virtqueue.
                     self.take(index, notify);
                     return self.write(index, notify);
                 }
@@ -375,7 +366,7 @@ impl Server {
         }
     }
 
-    /// Takes the frames that are in a machine's memory.
+    /// Processes a machine's transmit queue.
     fn take(&mut self, index: usize, notify: &mut impl FnMut(Event)) {
         for _ in 0..TURNS {
             let Some(Link::Memory { guest, .. }) = &mut self.links[index] else { return };
@@ -395,7 +386,7 @@ impl Server {
         }
     }
 
-    /// Writes to those ports that have got frames, unless their sockets were full before.
+    /// Flushes the ports that have new frames, skipping sockets that are known to be full.
     fn write_ready(&mut self, notify: &mut impl FnMut(Event)) {
         while let Some(index) = self.switch.take_ready() {
             let is_full = matches!(
@@ -408,7 +399,7 @@ impl Server {
         }
     }
 
-    /// Gives a machine what waits for it, for as long as there is room.
+    /// Sends as many queued frames as the machine accepts.
     fn write(&mut self, index: usize, notify: &mut impl FnMut(Event)) {
         let outbox = self.switch.outbox(index);
         let why = match &mut self.links[index] {
@@ -440,7 +431,7 @@ impl Server {
 
     fn accept_clients(&mut self, notify: &mut impl FnMut(Event)) {
         while let Some(stream) = accept(&self.sockets.control, notify) {
-            // One too many is closed.
+            // Close the connection if there are too many clients.
             let Some(index) = self.clients.iter().position(Option::is_none) else { continue };
             let socket = Socket::new(&self.epoll, stream, Token::Client(index));
             let client = |socket| Client { socket, request: Vec::new(), answer: Outbox::default() };
@@ -448,7 +439,7 @@ impl Server {
         }
     }
 
-    /// Goes on with a client's requests; one that breaks the rules is disconnected.
+    /// Processes a client's requests, and disconnects it on a protocol error.
     fn serve(&mut self, index: usize, notify: &mut impl FnMut(Event)) {
         let Some(client) = &mut self.clients[index] else { return };
         let mut machines = Vec::new();
@@ -458,7 +449,7 @@ impl Server {
         for plugged in machines {
             let asker = match plugged.transport {
                 Transport::Stream => None,
-                // It has its answer, and may wait for as long as it likes.
+                // The response has been sent, so free the client slot and keep the connection with the port.
                 Transport::VhostUser => self.clients[index].take().and_then(|client| {
                     epoll::delete(&self.epoll, &client.socket.stream).ok()?;
                     Some(client.socket.stream)
@@ -468,7 +459,7 @@ impl Server {
         }
     }
 
-    /// Wakes the switch when the next delayed frame arrives. The kernel's timeouts of epoll are whole milliseconds.
+    /// Arms the timer for the next delayed frame. epoll's own timeout has only millisecond resolution.
     fn set_alarm(&mut self) -> io::Result<()> {
         let next = self.switch.next_arrival();
         if self.alarm == next {
@@ -486,8 +477,8 @@ impl Server {
 }
 
 impl Client {
-    /// Answers one request after the other, the next when the client has taken the answer. `false` when it has gone.
-    /// `machines` takes those that it has connected to.
+    /// Handles requests in order, starting each only after the previous response is written. Adds newly connected
+    /// machines to `machines`. Returns `false` if the connection should be closed.
     fn go_on(
         &mut self,
         epoll: impl AsFd,
@@ -528,12 +519,12 @@ impl Client {
     }
 }
 
-/// Why a machine whose memory is used is disconnected; `None` if it has ended the connection.
+/// Returns the reason to log for a vhost-user disconnect, or `None` for a normal close.
 fn reason(fault: &Fault) -> Option<String> {
     (!matches!(fault, Fault::Closed)).then(|| fault.to_string())
 }
 
-/// The next connection, if there is one.
+/// Accepts the next pending connection, if any.
 fn accept(listener: &UnixListener, notify: &mut impl FnMut(Event)) -> Option<UnixStream> {
     loop {
         match listener.accept() {
@@ -551,6 +542,6 @@ fn accept(listener: &UnixListener, notify: &mut impl FnMut(Event)) -> Option<Uni
 fn random_seed() -> io::Result<u64> {
     let mut seed = [0; 4];
     getrandom(&mut seed, GetRandomFlags::empty())?;
-    // Short enough to be typed, and exact in every reader of JSON.
+    // 32 bits are short enough to type, and exact in every JSON parser.
     Ok(u32::from_ne_bytes(seed).into())
 }

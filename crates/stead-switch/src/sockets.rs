@@ -1,4 +1,5 @@
-//! The files of a switch: its socket, that for requests, and the lock that shows whether it lives.
+//! Creates and removes a switch's files: the machine socket, the control socket, and the lock that shows that the
+//! switch is running.
 
 use crate::{
     control::{beside, socket_of},
@@ -16,20 +17,18 @@ use std::{
 use stead_files::Lock;
 use stead_os::{PathContext, PathError, listen};
 
-/// Connections that wait to be accepted: machines may start all at once.
+/// Large enough for many machines starting at the same time.
 const BACKLOG: i32 = 128;
 
-/// Listening sockets. They are removed with this.
+/// The listening sockets. Their files are removed on drop.
 #[derive(Debug)]
 pub struct Sockets {
-    /// For machines.
     pub machines: UnixListener,
-    /// For requests.
     pub control: UnixListener,
     files: Files,
 }
 
-/// Files that are removed when this is dropped, and after them the lock that was held for them.
+/// Removes the socket files on drop, and then the lock.
 #[derive(Debug)]
 struct Files {
     sockets: [PathBuf; 2],
@@ -46,14 +45,14 @@ impl Drop for Files {
 }
 
 impl Sockets {
-    /// Makes them, for this user only. What a dead switch has left is replaced.
+    /// Creates the sockets with owner-only access, replacing any that a dead switch left behind.
     ///
     /// # Errors
-    /// A switch runs there, something else is there, or no socket can be made there.
+    /// Fails if a switch is already running or the path is in use.
     pub fn make(socket: &Path) -> Result<Self, SwitchError> {
         let lock_path = beside(socket, ".lock");
         let lock = loop {
-            let lock = Lock::take(&lock_path, Duration::ZERO).at("make a socket at", socket);
+            let lock = Lock::take(&lock_path, Duration::ZERO).at("create a socket at", socket);
             let Some(lock) = lock.map_err(SwitchError::Place)? else {
                 return Err(SwitchError::Runs(socket.to_owned()));
             };
@@ -68,19 +67,19 @@ impl Sockets {
             files.sockets[index] = path;
             Ok::<_, SwitchError>(listener)
         };
-        // That of the machines is made last: it shows that the switch is ready.
+        // Create the machine socket last, because its presence signals that the switch is ready.
         let control = listen_at(0, socket_of(socket))?;
         let machines = listen_at(1, socket.to_owned())?;
         Ok(Self { machines, control, files })
     }
 
-    /// The path for machines.
+    /// Returns the path of the machine socket.
     pub fn path(&self) -> &Path {
         &self.files.sockets[1]
     }
 }
 
-/// Removes a socket on which nobody listens. No switch does, as the lock shows, but another program may.
+/// Removes a stale socket. The lock rules out another switch, but not an unrelated process listening there.
 fn remove_dead(path: &Path) -> Result<(), SwitchError> {
     let found = match fs::symlink_metadata(path) {
         Ok(found) => found,

@@ -1,4 +1,4 @@
-//! The switch itself, without sockets: frames go in with the time, and wait in outboxes.
+//! The forwarding logic, without I/O. The caller passes in frames and the current time, and drains the ports' outboxes.
 
 use crate::{
     control::{DirectionStatus, PortStatus, Status},
@@ -12,40 +12,39 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt, mem, time::Duration};
 
-/// Bytes that wait for a machine that does not read. A frame more is dropped: about 10 ms at 1 Gbit/s, and whole windows of TCP.
+/// Queue limit of a stream port: about 10 ms at 1 Gbit/s, enough for entire TCP windows. Further frames are dropped.
 pub const QUEUE_BYTES: usize = 1 << 20;
-/// The same for a machine that takes frames in its memory: all that a connection of Linux' TCP has on its way at its usual limits,
-/// so that one which is alone loses nothing. No socket holds more of it.
+/// Queue limit of a vhost-user port, which has no socket buffer. It matches Linux's default maximum TCP send buffer, so
+/// a single connection never loses frames.
 pub const MEMORY_QUEUE_BYTES: usize = 4 << 20;
 
-/// Which way a frame goes on a port's link.
+/// A direction on a port's link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Direction {
-    /// From the machine into the switch.
+    /// From the machine to the switch.
     From,
-    /// To the machine.
+    /// From the switch to the machine.
     To,
 }
 
-/// In which form a machine takes frames.
+/// The format in which frames are queued for a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Form {
-    /// Finished, each after its length.
+    /// Length-prefixed frames without offloads.
     #[default]
     Stream,
-    /// In its memory: each after its length, and so many bytes of its header.
+    /// Length-prefixed frames with a virtio-net header.
     Memory {
-        /// All [`HEADER_BYTES`], or the first of them.
+        /// The negotiated header size, at most [`VIRTIO_NET_HDR_SIZE`].
         header_bytes: usize,
-        /// What it takes that is not finished.
         accepted: Accepted,
     },
-    /// In none: its driver is not up.
+    /// The guest driver is not ready, so frames are discarded.
     Deaf,
 }
 
-/// A frame on its way, and what is still to be done with it.
+/// A frame and its pending offloads.
 #[derive(Debug, Clone, Copy)]
 struct Frame<'a> {
     bytes: &'a [u8],
@@ -58,22 +57,22 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// Ports, what is known of the addresses behind them, and frames that are delayed.
+/// The ports, the MAC table and the delayed frames of a switch.
 #[derive(Debug)]
 pub struct Switch {
     seed: u64,
     ports: Vec<Port>,
     table: Table,
-    /// By the time at which they arrive; of frames with the same time, the first stays the first.
+    /// Delayed frames, keyed by arrival time and a sequence number that keeps ties in order.
     held: BTreeMap<(Duration, u64), Held>,
     held_ever: u64,
-    /// Ports that have got frames since [`Switch::take_ready`].
+    /// Ports with new frames that [`Switch::take_ready`] has not returned yet.
     ready: Vec<usize>,
-    /// Where packets are made of large frames. Kept for its room.
+    /// Reusable scratch space for segmentation.
     packet: Vec<u8>,
 }
 
-/// A delayed frame. It is finished: to a link with faults belong the packets that would be on a wire.
+/// A delayed frame. It has no pending offloads, because faults apply to individual packets.
 #[derive(Debug)]
 struct Held {
     port: usize,
@@ -84,9 +83,9 @@ struct Held {
 #[derive(Debug)]
 struct Port {
     machine: Option<Machine>,
-    /// The name of the last machine here: it gets this port again.
+    /// The name of the most recent machine, which gets this port again when it reconnects.
     name: Option<String>,
-    /// Whether that is a tunnel to another switch.
+    /// Whether the most recent connection was a trunk.
     is_trunk: bool,
     form: Form,
     from: Way,
@@ -95,7 +94,7 @@ struct Port {
     is_ready: bool,
 }
 
-/// One direction of a port: its link and its counters.
+/// The link state and counters for one direction of a port.
 #[derive(Debug)]
 struct Way {
     link: Link,
@@ -105,18 +104,17 @@ struct Way {
     dropped: u64,
 }
 
-/// Who is plugged into a port, as far as this is known.
+/// The identity of whatever is connected to a port.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Machine {
-    /// Its name.
     pub name: Option<String>,
     /// The process that connected.
     pub pid: Option<u32>,
-    /// Whether it is a tunnel to another switch, which is connected to all the others, too.
+    /// Whether this is a tunnel to another switch of the mesh.
     pub is_trunk: bool,
 }
 
-/// `web (process 12)`.
+/// Formats as `web (process 12)`.
 impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name.as_deref().filter(|name| !name.is_empty()).unwrap_or("a machine"))?;
@@ -125,10 +123,10 @@ impl fmt::Display for Machine {
 }
 
 impl Switch {
-    /// One with so many ports. All its faults follow from the seed.
+    /// Creates a switch with `size` ports. `seed` determines all random faults.
     pub fn new(size: usize, seed: u64) -> Self {
         let mut seeds = Random::new(seed);
-        // Each direction has a source of its own: the frames of others change nothing for its own.
+        // Give each direction its own generator, so that its faults do not depend on other traffic.
         let mut way =
             || Way { link: Link::new(Random::new(seeds.bits())), frames: 0, bytes: 0, lost: 0, dropped: 0 };
         let mut port = || Port {
@@ -152,8 +150,10 @@ impl Switch {
         }
     }
 
-    /// Plugs a machine in: where one of its name was before, else at the first port that no machine has had, else at the first
-    /// free one. `None` if all are taken.
+    /// Assigns a port to a machine, or returns `None` if all ports are in use.
+    ///
+    /// Prefers the port that a machine with the same name had before, then a port that was never used, then any free
+    /// port.
     pub fn plug(&mut self, machine: Machine) -> Option<usize> {
         let free = self.ports.iter().enumerate().filter(|(_, port)| port.machine.is_none());
         let is_its_own = |port: &Port| {
@@ -161,14 +161,14 @@ impl Switch {
         };
         let (index, _) = free.min_by_key(|(_, port)| (!is_its_own(port), port.name.is_some()))?;
         let port = &mut self.ports[index];
-        // One without a name has had the port, too.
+        // An empty name still marks the port as used.
         port.name = Some(machine.name.clone().unwrap_or_default());
         port.is_trunk = machine.is_trunk;
         port.machine = Some(machine);
         Some(index)
     }
 
-    /// The machine at a port has gone. The port keeps its faults and counters.
+    /// Disconnects a port. The port keeps its faults and counters.
     pub fn unplug(&mut self, port: usize) {
         self.table.forget(port);
         self.ports[port].machine = None;
@@ -177,12 +177,12 @@ impl Switch {
         self.take_held(|held| held.port == port);
     }
 
-    /// Whether no machine more can be plugged in.
+    /// Returns whether all ports are in use.
     pub fn is_full(&self) -> bool {
         self.ports.iter().all(|port| port.machine.is_some())
     }
 
-    /// The machine at a port takes frames in this form from now on. What waits for it in another is lost.
+    /// Sets a port's frame format. Frames queued in a different format are discarded.
     pub fn set_form(&mut self, port: usize, form: Form) {
         let port = &mut self.ports[port];
         if port.form != form {
@@ -191,14 +191,14 @@ impl Switch {
         }
     }
 
-    /// A frame has come from the machine at a port. An empty one only shows that a tunnel lives.
+    /// Handles a frame from the machine at `port`. Empty frames are tunnel keepalives and are ignored.
     pub fn receive(&mut self, port: usize, frame: &[u8], now: Duration) {
         if !frame.is_empty() {
             self.count_in(port, frame, Some(Offload::default()), now);
         }
     }
 
-    /// The same of a frame with a header, which says what is still to be done with it.
+    /// Like [`Switch::receive`], for a frame with a virtio-net header.
     pub fn receive_unfinished(
         &mut self,
         port: usize,
@@ -220,7 +220,7 @@ impl Switch {
         }
     }
 
-    /// Delivers what has been delayed until now.
+    /// Delivers the delayed frames that are due at `now`.
     pub fn advance(&mut self, now: Duration) {
         while let Some(entry) = self.held.first_entry().filter(|entry| entry.key().0 <= now) {
             let Held { port, direction, frame } = entry.remove();
@@ -229,13 +229,15 @@ impl Switch {
         }
     }
 
-    /// When [`Switch::advance`] has something to do.
+    /// Returns when the next delayed frame is due.
     pub fn next_arrival(&self) -> Option<Duration> {
         self.held.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// A frame enters one direction of a port's link. It is finished before, if the link has faults, which each packet meets alone,
-    /// or if the machine does not take it as it is.
+    /// Sends a frame through one direction of a port's link.
+    ///
+    /// Offloads are completed first if the link has faults, which apply per packet, or if the receiver does not support
+    /// them.
     fn enter(&mut self, port: usize, direction: Direction, frame: Frame<'_>, now: Duration) {
         let form = self.ports[port].form;
         let way = self.ports[port].way(direction);
@@ -269,7 +271,7 @@ impl Switch {
         }
     }
 
-    /// A frame has arrived at the other end of it: at the switch, or at the machine.
+    /// Handles a frame that has crossed the link and reached the switch or the machine.
     fn leave(&mut self, port: usize, direction: Direction, frame: Frame<'_>, now: Duration) {
         match direction {
             Direction::From => self.forward(port, frame, now),
@@ -284,7 +286,7 @@ impl Switch {
             Route::Flood => 0..self.ports.len(),
             Route::Back => return,
         };
-        // Every two switches have a trunk: what came by one has reached the others already.
+        // Split horizon: in a full mesh, a frame from a trunk has already been sent to the other switches.
         let can_leave_by_trunk = !self.ports[port].is_trunk && !trunk::is_local(&header, frame.bytes);
         for to in targets {
             let target = &self.ports[to];
@@ -319,30 +321,28 @@ impl Switch {
         }
     }
 
-    /// One port that has got frames since it was last returned here.
+    /// Returns a port that has new frames to send, if any.
     pub fn take_ready(&mut self) -> Option<usize> {
         let port = self.ready.pop()?;
         self.ports[port].is_ready = false;
         Some(port)
     }
 
-    /// Frames that had waited for the machine at a port were dropped: nothing that it offers has room for them.
+    /// Counts queued frames as dropped because they did not fit into the guest's buffers.
     pub fn count_dropped(&mut self, port: usize, frames: u64) {
         let way = &mut self.ports[port].to;
         way.frames -= frames;
         way.dropped += frames;
     }
 
-    /// What waits for the machine at a port, in its form.
     pub fn outbox(&mut self, port: usize) -> &mut Outbox {
         &mut self.ports[port].outbox
     }
 
-    /// The index of the port with this number, or with the machine of this name. A machine that has gone is found if no other
-    /// has its name; `Err` has what could be meant.
+    /// Finds a port's index by port number or machine name. Connected machines take precedence over disconnected ones.
     ///
     /// # Errors
-    /// There is none, or several machines have the name.
+    /// Returns the candidates if the name is ambiguous, or an empty list if nothing matches.
     pub fn find(&self, word: &str) -> Result<usize, Vec<usize>> {
         if let Ok(number) = word.parse::<usize>() {
             return (1..=self.ports.len()).contains(&number).then(|| number - 1).ok_or_else(Vec::new);
@@ -360,7 +360,7 @@ impl Switch {
     /// Changes the faults of a port's link.
     ///
     /// # Errors
-    /// No link can have them; nothing has changed then.
+    /// Fails without changing anything if the resulting faults are invalid.
     pub fn change_faults(
         &mut self,
         port: usize,
@@ -387,7 +387,7 @@ impl Switch {
         Ok(())
     }
 
-    /// Takes delayed frames out, in the order of their arrival.
+    /// Removes and returns the matching delayed frames, in arrival order.
     fn take_held(&mut self, which: impl Fn(&Held) -> bool) -> Vec<Held> {
         let taken: Vec<Held> =
             self.held.extract_if(.., |_, held| which(held)).map(|(_, held)| held).collect();
@@ -397,7 +397,7 @@ impl Switch {
         taken
     }
 
-    /// What there is to see: ports with a machine, a past or faults, and addresses.
+    /// Returns the MAC table and the ports that have been used or have faults.
     pub fn status(&self, now: Duration) -> Status {
         let ports = (0..self.ports.len()).map(|index| self.port_status(index));
         Status {
@@ -411,7 +411,6 @@ impl Switch {
         }
     }
 
-    /// One port of it.
     pub fn port_status(&self, index: usize) -> PortStatus {
         let port = &self.ports[index];
         PortStatus {
@@ -465,13 +464,13 @@ mod tests {
         switch
     }
 
-    /// A frame between the machines with these numbers; 0 is everybody.
+    /// Builds a frame between the machines with the given numbers. 0 is the broadcast address.
     fn frame(from: u8, to: u8, content: &[u8]) -> Vec<u8> {
         let address = |n| if n == 0 { [0xff; 6] } else { [2, 0, 0, 0, 0, n] };
         [&address(to)[..], &address(from), &[0x08, 0x00], content].concat()
     }
 
-    /// The contents of the frames that a port has got.
+    /// Drains a port's outbox and returns the payloads.
     fn got(switch: &mut Switch, port: usize) -> Vec<Vec<u8>> {
         let (mut bytes, mut frames) = (Vec::new(), Vec::new());
         switch.outbox(port).write_to(&mut bytes).unwrap();
@@ -492,7 +491,7 @@ mod tests {
         let status = s.status(NOW);
         assert_eq!((status.ports[2].from.frames, status.ports[2].from.dropped), (2, 1));
         assert_eq!(status.addresses.len(), 3);
-        // Nobody is there any more, and nobody else gets what is for them.
+        // After a disconnect the address is forgotten, so the frame is flooded.
         s.unplug(1);
         s.receive(0, &frame(1, 2, b"2?"), NOW);
         assert_eq!([0, 1, 2].map(|p| got(&mut s, p).len()), [0, 0, 1]);
@@ -543,10 +542,10 @@ mod tests {
         s.advance(NOW + ms(10));
         assert_eq!((got(&mut s, 1).len(), s.next_arrival()), (0, Some(NOW + ms(20))));
         s.receive(1, &frame(2, 0, b"back"), NOW + ms(11));
-        assert_eq!(got(&mut s, 0).len(), 1, "the other way is not delayed");
+        assert_eq!(got(&mut s, 0).len(), 1, "the reverse direction is not delayed");
         s.advance(NOW + ms(20));
         assert_eq!((got(&mut s, 1).len(), s.next_arrival()), (1, None));
-        // Without the delay, nothing waits or is overtaken.
+        // Clearing the delay releases the queued frames in order.
         for n in *b"23" {
             s.receive(0, &frame(1, 0, &[n]), NOW + ms(30));
         }
@@ -555,7 +554,7 @@ mod tests {
         s.change_faults(0, &[From, To], &clear, NOW + ms(31)).unwrap();
         s.receive(0, &frame(1, 0, b"4"), NOW + ms(31));
         assert_eq!(got(&mut s, 1), [b"2", b"3", b"4"]);
-        // A link that goes down loses what is on its way.
+        // Taking a link down drops the frames in flight.
         s.change_faults(0, &[From], &delay, NOW).unwrap();
         s.receive(0, &frame(1, 0, b"5"), NOW + ms(40));
         s.change_faults(0, &[From], &Change { down: Some(true), ..delay }, NOW + ms(41)).unwrap();

@@ -1,43 +1,42 @@
-//! Which address is behind which port.
+//! The MAC address table.
 
 use crate::frame::{Header, is_group};
 use serde::{Deserialize, Serialize};
 use std::{collections::HashMap, time::Duration};
 use stead_model::MacAddress;
 
-/// An address that has sent nothing for this long is forgotten, as by Linux' bridges.
+/// Entries expire after this long without traffic, as in a Linux bridge.
 pub const AGEING: Duration = Duration::from_secs(300);
-/// Addresses that one port may have. Enough for a machine full of containers; each port has its own share, so that a machine that
-/// makes addresses up takes nothing from the others.
+/// Enough for a machine full of containers. The limit is per port, so that MAC flooding on one port does not affect the
+/// others.
 pub const ADDRESSES_PER_PORT: usize = 1024;
-/// Pause between two searches for old addresses of a port that has too many.
+/// Minimum interval between scans for expired entries of a port that is at its limit.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// Where a frame goes.
+/// The forwarding decision for a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route {
-    /// To the port with this index.
+    /// Forward to the port with this index.
     Port(usize),
-    /// To every port but its own.
+    /// Forward to every port except the ingress port.
     Flood,
-    /// Nowhere: its destination is behind the port that it came from.
+    /// Discard, because the destination is on the ingress port.
     Back,
 }
 
-/// An address that has been seen.
+/// A learned MAC address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Learnt {
-    /// The address.
     pub address: MacAddress,
-    /// The VLAN in which it was seen; 0 for frames without a tag.
+    /// 0 for untagged frames.
     pub vlan: u16,
-    /// The port's number.
+    /// The port number, starting at 1.
     pub port: usize,
-    /// Seconds since its last frame.
+    /// Seconds since the last frame from this address.
     pub age_s: u64,
 }
 
-/// Addresses, each with the port that it was last seen on. One address may be on different ports in different VLANs.
+/// Maps each VLAN and MAC address to the port where it was last seen.
 #[derive(Debug)]
 pub struct Table {
     entries: HashMap<(u16, MacAddress), Entry>,
@@ -50,7 +49,7 @@ struct Entry {
     seen: Duration,
 }
 
-/// What a port has of the table.
+/// A port's usage of the table.
 #[derive(Debug, Clone, Default)]
 struct Share {
     addresses: usize,
@@ -58,12 +57,11 @@ struct Share {
 }
 
 impl Table {
-    /// An empty one for so many ports.
     pub fn new(ports: usize) -> Self {
         Self { entries: HashMap::new(), ports: vec![Share::default(); ports] }
     }
 
-    /// Learns from a frame that has come in at a port, and says where it goes.
+    /// Learns the source address of a frame that arrived on `port`, and returns where to forward it.
     pub fn route(&mut self, header: &Header, port: usize, now: Duration) -> Route {
         if !is_group(header.source) {
             self.learn((header.vlan, header.source), port, now);
@@ -94,14 +92,14 @@ impl Table {
         if self.ports[port].addresses >= ADDRESSES_PER_PORT {
             self.sweep(port, now);
         }
-        // Frames to an address without an entry are flooded: they arrive all the same.
+        // If the port is still at its limit, frames to this address are flooded and still arrive.
         if self.ports[port].addresses < ADDRESSES_PER_PORT {
             self.ports[port].addresses += 1;
             self.entries.insert(key, Entry { port, seen: now });
         }
     }
 
-    /// Removes a port's old addresses, unless that was tried a moment ago.
+    /// Removes a port's expired entries, at most once per [`SWEEP_INTERVAL`].
     fn sweep(&mut self, port: usize, now: Duration) {
         if self.ports[port].swept.is_none_or(|swept| now.saturating_sub(swept) >= SWEEP_EVERY) {
             self.retain(port, |entry| now.saturating_sub(entry.seen) < AGEING);
@@ -109,7 +107,7 @@ impl Table {
         }
     }
 
-    /// Forgets what is behind a port.
+    /// Removes all entries of a port.
     pub fn forget(&mut self, port: usize) {
         self.retain(port, |_| false);
     }
@@ -119,7 +117,7 @@ impl Table {
         self.ports[port].addresses = self.entries.values().filter(|entry| entry.port == port).count();
     }
 
-    /// The addresses that are not too old, by port.
+    /// Returns the unexpired entries, sorted by port.
     pub fn learnt(&self, now: Duration) -> Vec<Learnt> {
         let mut all: Vec<Learnt> = self
             .entries
@@ -158,9 +156,9 @@ mod tests {
         assert_eq!(table.route(&header(1, 2, 0), 0, START), Route::Flood);
         assert_eq!(table.route(&header(2, 1, 0), 1, START), Route::Port(0));
         assert_eq!(table.route(&header(3, 1, 0), 0, START), Route::Back);
-        // In another VLAN nobody has been seen.
+        // Addresses are learned per VLAN.
         assert_eq!(table.route(&header(2, 1, 7), 1, START), Route::Flood);
-        // The station moves.
+        // The address moves to another port.
         assert_eq!(table.route(&header(1, 2, 0), 2, START), Route::Port(1));
         assert_eq!(table.route(&header(2, 1, 0), 1, START), Route::Port(2));
         assert_eq!(table.route(&header(2, 1, 0), 1, AGEING), Route::Flood);
@@ -180,13 +178,13 @@ mod tests {
         }
         assert_eq!(table.entries.len(), ADDRESSES_PER_PORT + 1);
         assert_eq!(table.route(&header(9, 0, 0), 1, START), Route::Port(0));
-        // Once they are old, there is room.
+        // Expired entries free up space.
         table.route(&header(u32::MAX, 0, 0), 1, AGEING);
         assert_eq!(table.learnt(AGEING).len(), 1);
     }
 
     proptest! {
-        /// The table's answer is that of the plainest possible switch: the port of the last frame from that address.
+        /// The table agrees with a trivial model: forward to the port that last sent from the address.
         #[test]
         fn frames_go_where_their_destination_was_last_seen(
             frames in vec((0u32..5, 0u32..5, 0u16..2, 0usize..4, 0u64..200), 0..60)

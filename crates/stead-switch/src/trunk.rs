@@ -1,10 +1,10 @@
-//! Frames that do not leave by trunks: each pod gives its machines their addresses and their way out itself.
+//! Identifies frames that must not cross trunks. Each pod is the DHCP server and router for its own instances.
 
 use crate::frame::{Header, is_group};
 
-/// Bytes of the addresses at the beginning of a frame.
+/// Size of the destination and source MAC addresses.
 const ADDRESSES_BYTES: usize = 12;
-/// An 802.1Q tag. With VLAN 0 it has a priority only, and the frame belongs to no VLAN.
+/// The 802.1Q EtherType. VLAN 0 marks a priority-tagged frame that belongs to no VLAN.
 const TAG: [u8; 2] = [0x81, 0x00];
 const IPV4: [u8; 2] = [0x08, 0x00];
 const IPV6: [u8; 2] = [0x86, 0xdd];
@@ -16,13 +16,13 @@ const DHCPV6_PORTS: [u16; 2] = [546, 547];
 /// Router solicitations and advertisements.
 const ROUTER_TYPES: [u8; 2] = [133, 134];
 
-/// Whether a frame is for its own pod only: DHCP, DHCPv6, and router solicitations and advertisements, when they are sent to a
-/// group. In a VLAN none is, because pods serve nothing there.
+/// Returns whether a frame must stay in its pod: multicast or broadcast DHCP, DHCPv6, and router solicitations and
+/// advertisements. VLAN traffic is never filtered, because pods provide no services there.
 pub fn is_local(header: &Header, frame: &[u8]) -> bool {
     is_group(header.destination) && header.vlan == 0 && is_service(frame).unwrap_or(false)
 }
 
-/// Whether a frame belongs to one of these protocols; `None` if it is too short to tell.
+/// Returns whether a frame is DHCP or router discovery, or `None` if it is truncated.
 fn is_service(frame: &[u8]) -> Option<bool> {
     let (_, mut rest) = frame.split_at_checked(ADDRESSES_BYTES)?;
     if rest.starts_with(&TAG) {
@@ -50,7 +50,7 @@ fn is_service(frame: &[u8]) -> Option<bool> {
     })
 }
 
-/// Where a datagram goes.
+/// Returns the destination port.
 fn udp_port(datagram: &[u8]) -> Option<u16> {
     Some(u16::from_be_bytes([*datagram.get(2)?, *datagram.get(3)?]))
 }
@@ -70,7 +70,7 @@ mod tests {
     fn frame(to: [u8; 6], tag: &[u8], packet: &[u8]) -> Vec<u8> {
         [&to[..], &[2, 0, 0, 0, 0, 1], tag, packet].concat()
     }
-    /// With one word of options, so that the length of the header counts.
+    /// Includes one word of IP options, so that the header length field matters.
     fn udp4(port: u16) -> Vec<u8> {
         let mut packet = vec![0; 2 + 24 + 8];
         packet[..3].copy_from_slice(&[8, 0, 0x46]);
@@ -99,11 +99,11 @@ mod tests {
         ];
         for (to, packet) in &local {
             assert!(is_local(&frame(*to, &[], packet)), "{packet:?}");
-            assert!(is_local(&frame(*to, &[0x81, 0, 0x60, 0], packet)), "with a priority: {packet:?}");
+            assert!(is_local(&frame(*to, &[0x81, 0, 0x60, 0], packet)), "priority-tagged: {packet:?}");
             assert!(!is_local(&frame(*to, &[0x81, 0, 0, 42], packet)), "in a VLAN: {packet:?}");
-            assert!(!is_local(&frame([2; 6], &[], packet)), "to one station: {packet:?}");
-            // One that is cut off says nothing.
-            assert!((2..12).all(|end| !is_local(&frame(*to, &[], &packet[..end]))), "cut off: {packet:?}");
+            assert!(!is_local(&frame([2; 6], &[], packet)), "unicast: {packet:?}");
+            // Truncated packets are not filtered.
+            assert!((2..12).all(|end| !is_local(&frame(*to, &[], &packet[..end]))), "truncated: {packet:?}");
         }
         let mut fragment = udp4(67);
         fragment[2 + 7] = 9;
@@ -113,7 +113,7 @@ mod tests {
         }
     }
 
-    /// Switches with a trunk between every two, and machines at each.
+    /// A full mesh of switches, each with some machines.
     struct Mesh {
         switches: Vec<Switch>,
         machines: usize,
@@ -126,7 +126,7 @@ mod tests {
                 for _ in 0..machines {
                     switch.plug(Machine::default()).unwrap();
                 }
-                // The port of a trunk follows from the number of the other switch; that of its own is empty.
+                // The trunk to switch `n` uses port `machines + n`. A switch's port for itself stays empty.
                 for other in 0..switches {
                     let port = switch.plug(Machine { is_trunk: true, ..Machine::default() }).unwrap();
                     assert_eq!(port, machines + other);
@@ -137,7 +137,8 @@ mod tests {
             Self { switches: (0..switches).map(make).collect(), machines }
         }
 
-        /// A machine sends a frame. Returns how many copies each machine gets, and how many the trunks carry.
+        /// Sends a frame from a machine. Returns the number of copies that each machine receives, and the number sent
+        /// over trunks.
         fn send(&mut self, from: usize, frame: &[u8]) -> (Vec<usize>, usize) {
             let (count, now) = (self.switches.len(), Duration::ZERO);
             let (mut got, mut carried) = (vec![0; count * self.machines], 0);
@@ -153,7 +154,7 @@ mod tests {
                         got[switch * self.machines + port] += copies;
                     } else {
                         carried += copies;
-                        assert!(carried < count, "it goes round");
+                        assert!(carried < count, "forwarding loop");
                         arriving.extend((0..copies).map(|_| (port - self.machines, self.machines + switch)));
                     }
                 }
@@ -170,7 +171,8 @@ mod tests {
     }
 
     proptest! {
-        /// Machines move, too: a frame may miss one that has moved and said nothing since, but a broadcast misses nobody.
+        /// Machines also move between ports. Unicast may miss a machine that has been silent since it moved, but
+        /// broadcast reaches every machine.
         #[test]
         fn any_mesh_is_one_lan_without_loops(
             (switches, machines) in (1usize..6, 1usize..4),
@@ -178,7 +180,7 @@ mod tests {
         ) {
             let mut mesh = Mesh::new(switches, machines);
             let all = switches * machines;
-            // Where each address is: machines swap them when they move.
+            // The port of each address. A move swaps two entries.
             let mut places: Vec<usize> = (0..all).collect();
             let mut has_spoken = vec![true; all];
             for (source, destination, other, kind) in traffic {

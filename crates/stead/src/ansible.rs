@@ -1,7 +1,7 @@
-//! An instance for ssh and Ansible on this host, as `stead provision` hands it to them.
+//! Connects ssh and Ansible on this host to an instance, for `stead provision`.
 //!
-//! Owns the instance's directory (`ansible/CLUSTER/PROJECT.INSTANCE` below the state directory), in which its inventory
-//! is and the keys of its ssh server, and the runs of both programs. Does not own what a playbook does.
+//! Each instance has a directory, `ansible/CLUSTER/PROJECT.INSTANCE` under the state directory, with its inventory and
+//! its SSH host keys. This module also runs `ssh` and `ansible-playbook`.
 
 use crate::{
     cli::App,
@@ -24,29 +24,29 @@ use tokio::{process::Command, time::sleep};
 const SSH: &str = "ssh";
 const SSH_PORT: u16 = 22;
 const PLAYBOOK: &str = "ansible-playbook";
-/// Pause between two attempts to log in.
+/// Interval between login attempts.
 const LOOK: Duration = Duration::from_millis(300);
-/// How long one attempt may take to connect, in seconds.
+/// Connect timeout for one attempt, in seconds.
 const CONNECT_S: u32 = 5;
-/// What ssh says when further attempts cannot help.
+/// ssh errors that retrying cannot fix.
 const FINAL: [&str; 2] = ["Permission denied", "Host key verification failed"];
 
-/// An instance, and its directory.
+/// An instance as an Ansible host.
 pub struct Host {
     name: String,
     directory: PathBuf,
-    /// The link that runs commands through the engine, and what it needs to know.
+    /// The path of the `stead-ssh` symlink. `instance` is the connection file that it reads.
     link: PathBuf,
     instance: PathBuf,
-    /// It is in the network of a cluster of Stead's, which is out of reach from here.
+    /// The instance is on a Stead cluster's private network, which this host cannot reach directly.
     is_inside: bool,
 }
 
-/// A way by which Ansible reaches an instance: its variables.
+/// Ansible connection variables for a host.
 pub type Variables = Map<String, Value>;
 
 impl Host {
-    /// Makes the directory.
+    /// Creates the instance's directory and connection file.
     pub fn new(app: &App, instance: &ssh_link::Instance) -> Result<Self> {
         let ssh_link::Instance { target, id } = instance;
         let link = ssh_link::make(app)?;
@@ -60,12 +60,12 @@ impl Host {
             host_name(&id.name)
         ));
         stead_files::private_dir(&directory)
-            .context("cannot make the directory of the instance's inventory")?;
+            .context("cannot create the instance's inventory directory")?;
         let instance = instance.write(&directory)?;
         Ok(Self { name: host_name(&id.name), directory, link, instance, is_inside })
     }
 
-    /// Through the engine: without an ssh server.
+    /// Returns variables that run commands through the engine's exec API, so the instance needs no SSH server.
     pub fn through_engine(&self) -> Variables {
         variables(json!({
             "ansible_connection": "ssh",
@@ -76,7 +76,8 @@ impl Host {
         }))
     }
 
-    /// By ssh: waits until root can log in. The server must have the keys that the engine finds in the instance.
+    /// Waits until root can log in over SSH, and returns the connection variables. Host keys are verified against those
+    /// read from the instance through the engine.
     pub async fn by_ssh(&self, task: &Task<'_>, key: Option<&Path>) -> Result<Variables> {
         let deadline = Instant::now() + task.patience;
         let known_hosts = self.directory.join("known_hosts");
@@ -88,10 +89,10 @@ impl Host {
             let addresses = task.now().await?.global_addresses();
             let lines: String = keys.iter().map(|key| format!("{} {key}\n", self.name)).collect();
             stead_files::write(&known_hosts, lines.as_bytes(), Durability::Volatile)
-                .context("cannot write the keys of the instance's ssh server")?;
+                .context("cannot write the instance's SSH host keys")?;
             let mut why = match (keys.is_empty(), addresses.is_empty()) {
-                (true, _) => "it has no ssh server, or none that has made its keys".to_owned(),
-                (_, true) => "it has no address".to_owned(),
+                (true, _) => "it has no SSH host keys; is an SSH server installed?".to_owned(),
+                (_, true) => "it has no IP address".to_owned(),
                 _ => String::new(),
             };
             for address in addresses.iter().filter(|_| !keys.is_empty()).filter_map(|a| a.parse().ok()) {
@@ -103,14 +104,14 @@ impl Host {
             }
             if FINAL.iter().any(|end| why.contains(end)) {
                 return Err(Error::failed_hint(
-                    format!("{} does not let root log in: {why}", self.name),
-                    "--ssh-key FILE puts a key of yours into the instance",
+                    format!("cannot log in to {} as root: {why}", self.name),
+                    "install your public key in the instance with --ssh-key FILE",
                 ));
             }
             if Instant::now() > deadline {
                 let within = task.patience.as_secs();
                 return Err(Error::failed(format!(
-                    "{} cannot be reached by ssh within {within} s: {why}",
+                    "cannot reach {} over SSH within {within} s: {why}",
                     self.name
                 )));
             }
@@ -118,14 +119,14 @@ impl Host {
         }
     }
 
-    /// Options of ssh(1).
+    /// Returns the `-o` options for ssh(1).
     fn options(&self, address: IpAddr, known_hosts: &Path, key: Option<&Path>) -> Vec<String> {
         let mut options = vec![
             format!("HostKeyAlias={}", self.name),
             format!("UserKnownHostsFile={}", ssh_word(known_hosts)),
             "GlobalKnownHostsFile=/dev/null".to_owned(),
             "StrictHostKeyChecking=yes".to_owned(),
-            // No connection outlives its command: another instance may have this address a minute later.
+            // Disable connection sharing, because another instance may get this address soon.
             "ControlPath=none".to_owned(),
         ];
         if self.is_inside {
@@ -151,7 +152,7 @@ impl Host {
         }))
     }
 
-    /// Runs a playbook with the instance as its inventory. Ansible prints on this program's standard error.
+    /// Runs a playbook against the instance. Ansible's output goes to standard error.
     pub async fn play(
         &self,
         playbook: &Path,
@@ -169,21 +170,21 @@ impl Host {
         let ended = ansible.stdout(Stdio::from(std::io::stderr())).status().await;
         match ended.context(format!("cannot run {PLAYBOOK}"))?.code() {
             Some(0) => Ok(()),
-            Some(code) => Err(Error::failed(format!("{PLAYBOOK} ended with {code}"))),
+            Some(code) => Err(Error::failed(format!("{PLAYBOOK} exited with code {code}"))),
             None => Err(Error::failed(format!("{PLAYBOOK} was killed"))),
         }
     }
 }
 
-/// The program that runs playbooks.
+/// Finds `ansible-playbook`.
 pub fn program() -> Result<PathBuf> {
     command::find_own(PLAYBOOK).ok_or_else(|| {
-        let why = format!("program {PLAYBOOK} is not installed");
-        Error::failed_hint(why, "Debian's package ansible-core has it, and so has PyPI's")
+        let why = format!("{PLAYBOOK} is not installed");
+        Error::failed_hint(why, "install ansible-core from Debian or PyPI")
     })
 }
 
-/// Logs in once; or what ssh says.
+/// Tries to log in once. The inner error is the last line of ssh's output.
 async fn log_in(options: &[String], address: IpAddr) -> Result<std::result::Result<(), String>> {
     let mut ssh = Command::new(SSH);
     for option in options {
@@ -210,13 +211,13 @@ pub fn check_ssh_path(path: &Path) -> Result<()> {
     }
 }
 
-/// A path as a word of an ssh configuration, which gives `%` and `"` a meaning.
+/// Quotes a path for ssh_config(5), where `%` and `"` are special.
 pub fn ssh_word(path: &Path) -> String {
     let text = path.display().to_string().replace('%', "%%").replace('\\', "\\\\").replace('"', "\\\"");
     format!("\"{text}\"")
 }
 
-/// A path as a word of a shell's.
+/// Quotes a path for a POSIX shell.
 fn word(path: &Path) -> String {
     quoted(&path.display().to_string())
 }
@@ -228,7 +229,7 @@ fn variables(value: Value) -> Variables {
     }
 }
 
-/// One host, in all of the groups.
+/// Builds an inventory with one host that belongs to all `groups`.
 fn inventory_of(name: &str, groups: &[String], variables: &Variables) -> Value {
     let host: Map<String, Value> = [(name.to_owned(), json!({}))].into_iter().collect();
     let groups: Map<String, Value> = groups.iter().map(|g| (group(g), json!({ "hosts": host }))).collect();

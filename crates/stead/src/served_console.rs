@@ -1,4 +1,4 @@
-//! The serial console of a machine in the foreground, behind a socket: `--console socket:PATH`.
+//! Serves the serial console of a foreground machine on a Unix socket, for `--console socket:PATH`.
 
 use std::{
     fs,
@@ -14,12 +14,12 @@ use std::{
 };
 use stead_os::{PathContext, PathError, listen};
 
-/// Text that whoever connects gets first, bytes: what the last screen showed.
+/// Bytes of recent output that are replayed to a new client.
 const BEFORE: usize = 4096;
-/// A client that takes nothing for so long is disconnected.
+/// A client that stops reading for this long is disconnected.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// The socket. It is removed with this.
+/// The console socket. Its file is removed on drop.
 #[derive(Debug)]
 pub struct Served {
     path: PathBuf,
@@ -27,7 +27,7 @@ pub struct Served {
     screen: Screen,
 }
 
-/// What the machine prints to: whoever is connected.
+/// A writer that sends the machine's output to the connected client, if any.
 #[derive(Debug, Clone, Default)]
 pub struct Screen(Arc<Mutex<Shown>>);
 
@@ -38,7 +38,7 @@ struct Shown {
 }
 
 impl Served {
-    /// Makes it, for this user only. A socket that nobody serves any more is replaced.
+    /// Creates the socket with owner-only access, replacing a stale one.
     pub fn listen(path: &Path) -> Result<Self, PathError> {
         let is_dead = path.symlink_metadata().is_ok_and(|about| about.file_type().is_socket())
             && UnixStream::connect(path).is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused);
@@ -46,21 +46,21 @@ impl Served {
             fs::remove_file(path).at("remove", path)?;
         }
         let listener = listen::private(path, 1)?;
-        listener.set_nonblocking(false).at("make a socket at", path)?;
+        listener.set_nonblocking(false).at("create a socket at", path)?;
         Ok(Self { path: path.to_owned(), listener, screen: Screen::default() })
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where the machine's text goes.
+    /// Returns the writer for the machine's output.
     pub fn screen(&self) -> Screen {
         self.screen.clone()
     }
 
-    /// Passes on what is typed, of one client after the other, until the machine has ended.
+    /// Accepts clients one at a time in a background thread and copies their input to `keyboard`, until the machine
+    /// exits.
     pub fn speak(&self, mut keyboard: impl Write + Send + 'static) -> io::Result<()> {
         let (listener, screen) = (self.listener.try_clone()?, self.screen.clone());
         let serve = move || {
@@ -102,7 +102,7 @@ impl Write for Screen {
         let mut shown = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_gone = shown.client.as_mut().is_some_and(|client| client.write_all(bytes).is_err());
         if is_gone && let Some(client) = shown.client.take() {
-            // Its reader ends, too.
+            // This also unblocks the thread that reads from the client.
             let _ = client.shutdown(std::net::Shutdown::Both);
         }
         shown.before.extend_from_slice(bytes);

@@ -1,10 +1,9 @@
-//! How Ansible reaches what has no ssh server, or is out of reach.
+//! An ssh emulator that lets Ansible reach nodes and instances without an SSH server, a key or a network route.
 //!
-//! Ansible's ssh connection runs a program, which is normally `ssh`. Here it is a link to this one, called [`SSH`]: it
-//! takes ssh's command line and runs the command through a node's agent, or in an instance through its engine. Nobody
-//! needs a key.
+//! Inventories set `ansible_ssh_executable` to a symlink to this executable named [`LINK_NAME`]. When invoked through
+//! that link, Stead parses ssh's command line and runs the command through a node's agent or the engine's exec API.
 //!
-//! Owns the link, and what is done when it is called. Does not own the inventories that name it.
+//! Writing the inventories is left to `stead inventory` and `stead provision`.
 
 use crate::{
     Context, Output,
@@ -28,24 +27,21 @@ use stead_model::{ClusterName, agent::ExecRequest};
 use stead_placement::snapshot::InstanceId;
 use tokio::io::{AsyncWriteExt, copy, stdin, stdout};
 
-/// The name of the link.
 const SSH: &str = "stead-ssh";
-/// Its directory below the state directory, by which it finds that again.
+/// The link's directory under the state directory. The emulator derives the state directory from the link's path.
 const DIRECTORY: &str = "ansible";
-/// The name of files with an [`Instance`].
+/// The file name of an [`InstanceConnection`].
 const INSTANCE: &str = "instance.json";
 /// Options of ssh(1) that take an argument.
 const WITH_ARGUMENT: &str = "BbcDEeFIiJLlmOopQRSWw";
-/// What ssh(1) ends with when it cannot reach the host: Ansible then says so.
+/// The exit code of ssh(1) for connection errors, which Ansible reports as "unreachable".
 const UNREACHABLE: u8 = 255;
 
-/// An instance of any cluster. Its file is given to the link where ssh(1) takes its configuration (`-F`).
+/// Identifies an instance on any cluster. The file is passed to the emulator with ssh's `-F` option.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Instance {
-    /// The cluster.
     pub target: Target,
-    /// The instance.
     pub id: InstanceId,
 }
 
@@ -53,43 +49,43 @@ impl Stored for Instance {
     const FORMAT: Format = Format::new("instance connection file");
 }
 
-/// The link by which Ansible calls this program, made if it is not there or leads elsewhere.
+/// Creates or updates the `stead-ssh` symlink, and returns its path.
 pub fn make(app: &App) -> Result<PathBuf> {
     let directory = directory(app);
     let path = directory.join(SSH);
     if fs::read_link(&path).is_ok_and(|to| to == app.host.exe) {
         return Ok(path);
     }
-    fs::create_dir_all(&directory).context("cannot make the directory of Ansible's way to nodes")?;
-    // Two may do this at the same time.
+    fs::create_dir_all(&directory).context("cannot create the Ansible state directory")?;
+    // Create and rename, because several processes may do this concurrently.
     let new = directory.join(format!("{SSH}.{}", rustix::process::getpid().as_raw_nonzero()));
     symlink(&app.host.exe, &new)
         .and_then(|()| fs::rename(&new, &path))
-        .context("cannot link Ansible's way to nodes")?;
+        .context("cannot create the stead-ssh symlink")?;
     Ok(path)
 }
 
-/// Where what Ansible needs is kept.
+/// Returns the directory for Ansible's files.
 pub fn directory(app: &App) -> PathBuf {
     app.host.own.join(DIRECTORY)
 }
 
 impl Instance {
-    /// Writes its file into a directory.
+    /// Writes the connection file into `directory`, and returns its path.
     pub fn write(&self, directory: &Path) -> Result<PathBuf> {
         let path = directory.join(INSTANCE);
         stead_files::write_json(&path, self, stead_files::Durability::Volatile)
-            .context("cannot write Ansible's way to the instance")?;
+            .context("cannot write the instance connection file")?;
         Ok(path)
     }
 }
 
-/// Whether this program was called as Ansible calls it.
+/// Returns whether `argument`, the process's `argv[0]`, is the `stead-ssh` link.
 pub fn called(argument: &Path) -> bool {
     argument.file_name().is_some_and(|name| name == SSH)
 }
 
-/// Does what ssh would do with this command line; gives the exit code.
+/// Emulates ssh for the given arguments, and returns the exit code.
 pub fn run(link: &Path, arguments: &[OsString], context: Context, output: Output) -> u8 {
     let state_dir = link.parent().and_then(Path::parent).unwrap_or(Path::new("/")).to_owned();
     if let Err(e) = join_session(&context, &state_dir, false) {
@@ -113,14 +109,14 @@ pub fn run(link: &Path, arguments: &[OsString], context: Context, output: Output
 
 fn wrong() -> Error {
     Error::bad_input_hint(
-        format!("{SSH} takes ssh's arguments: [OPTIONS] NODE.CLUSTER COMMAND"),
-        "it is there for Ansible; to run a command yourself, use `stead exec`",
+        format!("usage: {SSH} [SSH OPTIONS] NODE.CLUSTER COMMAND"),
+        "this command is meant for Ansible; use `stead exec` to run a command yourself",
     )
 }
 
 fn on_node(app: &App, line: Option<Line<'_>>) -> Result<Exit> {
     let Some(Line { host, command: Some(command), .. }) = line else { return Err(wrong()) };
-    let unknown = || Error::bad_input(format!("{host} is neither NODE.CLUSTER nor INSTANCE.CLUSTER"));
+    let unknown = || Error::bad_input(format!("unknown host {host}: expected NODE.CLUSTER or INSTANCE.CLUSTER"));
     let (name, cluster) = host.rsplit_once('.').ok_or_else(unknown)?;
     let cluster: ClusterName = cluster.parse().map_err(|_| unknown())?;
     let record = Record::require(&app.host.layout(&cluster))?;
@@ -129,12 +125,12 @@ fn on_node(app: &App, line: Option<Line<'_>>) -> Result<Exit> {
         true => (name.to_owned(), shell.into()),
         false => {
             let status = app.wait(async { Ok(status::status(&app.host, &cluster).await?) })?;
-            // Inventories saved from earlier releases have names that are not escaped.
+            // Inventories saved by earlier releases contain unescaped names.
             let is_meant = |dotted: String| host_name(&dotted) == name || dotted == name;
             let instance = status.instances.iter().find(|i| is_meant(i.name.replace('/', ".")));
             let instance = instance.ok_or_else(unknown)?;
             let client = Dialect::of(record.engine).ok_or_else(unknown)?.client();
-            // The engine's list names those of other projects as `project/name`.
+            // The engine lists instances of other projects as `project/name`.
             let (project, name) = instance.name.split_once('/').unwrap_or(("default", &instance.name));
             let project = format!("--project={project}");
             let enter = [client, "exec", &project, name, "--"].map(str::to_owned);
@@ -147,7 +143,7 @@ fn on_node(app: &App, line: Option<Line<'_>>) -> Result<Exit> {
 
 async fn in_instance(app: &App, line: &Line<'_>, file: &Path) -> Result<Exit> {
     let instance: Option<Instance> =
-        stead_files::read_json(file).context("cannot read the way to the instance")?;
+        stead_files::read_json(file).context("cannot read the instance connection file")?;
     let Instance { target, id } = instance.ok_or_else(wrong)?;
     if let (Some(address), Some(cluster)) = (line.forward, &target.cluster) {
         let address = address.parse().map_err(|_| wrong())?;
@@ -157,7 +153,7 @@ async fn in_instance(app: &App, line: &Line<'_>, file: &Path) -> Result<Exit> {
     let running = target.client(app).await?.exec(&id.project, &id.name, &command).await?;
     let (mut out, mut err) = (app.output.out(), app.output.err());
     let print = |piece| {
-        // Whoever reads it may have gone.
+        // Ignore errors, since the reader may have closed the pipe.
         let _ = match piece {
             Printed::Stdout(bytes) => out.write_all(&bytes).and_then(|()| out.flush()),
             Printed::Stderr(bytes) => err.write_all(&bytes).and_then(|()| err.flush()),
@@ -167,14 +163,14 @@ async fn in_instance(app: &App, line: &Line<'_>, file: &Path) -> Result<Exit> {
     Ok(Exit((code & 0xff) as u8))
 }
 
-/// Connects the standard streams to an address in a cluster's network, where ssh's own connections do not get.
+/// Implements `ssh -W`: connects stdin and stdout to an address on a cluster's private network.
 async fn forward(app: &App, cluster: &ClusterName, address: SocketAddr) -> Result<Exit> {
     let (mut from, mut to) = remote::dial(&app.host, cluster, address).await?.into_split();
     let send = async {
         let sent = copy(&mut stdin(), &mut to).await;
         let _ = to.shutdown().await;
         match sent {
-            // The other end may still have something to say.
+            // Keep receiving after stdin is closed.
             Ok(_) => std::future::pending().await,
             Err(e) => Err(e),
         }
@@ -184,16 +180,16 @@ async fn forward(app: &App, cluster: &ClusterName, address: SocketAddr) -> Resul
         received = receive => received,
         failed = send => failed,
     };
-    ended.context("the connection broke")?;
+    ended.context("the connection failed")?;
     Ok(Exit::SUCCESS)
 }
 
-/// A command line of ssh(1). How it connects is no question here.
+/// The parts of an ssh(1) command line that the emulator uses. Other options are ignored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Line<'a> {
-    /// `-F`: the file with the configuration.
+    /// `-F`: the configuration file.
     file: Option<&'a str>,
-    /// `-W`: the address that the standard streams are connected to.
+    /// `-W`: the address to forward stdin and stdout to.
     forward: Option<&'a str>,
     host: &'a str,
     command: Option<&'a str>,
@@ -211,7 +207,7 @@ impl<'a> Line<'a> {
                 return Some(line);
             };
             let Some(at) = options.find(|o| WITH_ARGUMENT.contains(o)) else { continue };
-            // The argument is the rest of the word, or the next one.
+            // The argument is either attached to the option or the next word.
             let (option, rest) = options[at..].split_at(1);
             let argument = if rest.is_empty() { words.next()? } else { rest };
             match option {

@@ -1,4 +1,5 @@
-//! A container image as the root of a machine: its layers with the kernel of an image of the store, and the program that runs in it.
+//! Runs a container image as a machine: combines its layers with a kernel from the image store, and determines the main
+//! program.
 
 use crate::{ClusterError, Host, files};
 use serde::{Deserialize, Serialize};
@@ -11,38 +12,39 @@ use std::{
 use stead_image::{BuildRequest, Progress, Store, oci, plan::architecture};
 use stead_model::{Digest, ImageName, MachineFile, recipe::OciBase};
 
-/// The image whose kernel is taken when there are several.
+/// The image that supplies the kernel, if the store has it.
 const USUAL: &str = "base";
-/// Where a tar says what it is, and how (`tar(5)`).
+/// Offset and value of the magic number in a tar header (`tar(5)`).
 const TAR: (usize, &[u8]) = (257, b"ustar");
-/// How compressed files begin that may be an archive: gzip, xz, zstd. The error says what to do with one.
+/// Magic numbers of gzip, xz and zstd. Such files count as archives, so that the OCI reader can explain how to use
+/// them.
 const COMPRESSED: [&[u8]; 3] = [b"\x1f\x8b", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd"];
 
-/// The one program of a machine.
+/// The main program of a machine. The machine stops when it exits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Program {
-    /// Argument vector.
     pub command: Vec<String>,
-    /// Its environment, besides a minimal one.
+    /// Variables added to a minimal default environment.
     pub environment: BTreeMap<String, String>,
-    /// As an image names it: `USER`, `USER:GROUP`, numbers or names; empty for root.
+    /// `USER` or `USER:GROUP`, as names or numeric IDs. Empty means root.
     pub user: String,
-    /// Its working directory.
+    /// The working directory.
     pub directory: String,
-    /// The signal that stops it, without `SIG`.
+    /// The name of the stop signal, without the `SIG` prefix.
     pub stop_signal: Option<String>,
 }
 
 impl Program {
-    /// What starts it in a machine; `how` is `as` or `main` (`stead-node`).
+    /// Returns the command line that starts the program inside the machine. `mode` is the `stead-node` subcommand, `as`
+    /// or `main`.
     pub fn started(&self, how: &str) -> Vec<String> {
         let start = ["/proc/1/exe", how, &self.user, &self.directory, "--"];
         start.into_iter().map(str::to_owned).chain(self.command.iter().cloned()).collect()
     }
 }
 
-/// Whether a path is that of a container image: a layout's folder, or an archive. Any other file is a kernel, or nothing.
+/// Returns whether `path` is an OCI layout directory or an image archive, as opposed to a kernel or a missing file.
 pub fn is_container(path: &Path) -> bool {
     // Opening a named pipe would block.
     if !path.is_file() {
@@ -55,10 +57,10 @@ pub fn is_container(path: &Path) -> bool {
         && (first.get(TAR.0..end) == Some(TAR.1) || COMPRESSED.iter().any(|magic| first.starts_with(magic)))
 }
 
-/// Makes the image of a machine from a container image, in this user's own store. What is there already is not made again.
+/// Builds a bootable image from a container image in the user's private store, reusing cached layers.
 ///
 /// # Errors
-/// It is no container image or has no program, or no image of the store has a kernel.
+/// Fails if the path is not a container image, or if no image in the store has a kernel.
 pub(super) fn prepare(
     host: &Host,
     container: &OciBase,
@@ -71,7 +73,7 @@ pub(super) fn prepare(
     let config = oci::config(&path, &wanted)?;
     let store = own_store(host)?;
     let source = OciBase { path: path.display().to_string(), reference: container.reference.clone() };
-    // Two that are made at once from the same file wait for each other.
+    // The name depends only on the path, so concurrent builds of the same file are serialized.
     let name = format!("container-{}", &stead_image::digest::of_bytes(source.path.as_bytes()).hex()[..12]);
     let name = ImageName::new(name).map_err(|e| ClusterError::Refused(e.to_string()))?;
     let recipe = serde_json::json!({
@@ -79,13 +81,13 @@ pub(super) fn prepare(
         "base": { "oci": source },
         "kernel": { "image": kernel(host)? },
     });
-    // Always the same: what was read of the image's files is remembered by it.
+    // The recipe path must be stable, because it is the key for the cached digests of the image's files.
     let file = store.dir().join(format!("{name}.yaml"));
     files::write(&file, recipe.to_string().as_bytes())?;
     let mut request = BuildRequest::new(file, host.exe.with_file_name("stead-node"));
     request.kernels = Some(host.store()?.dir().to_owned());
     let made = stead_image::build(&store, &request, progress)?;
-    // It is known by its digest; another run may have taken its name away already.
+    // The image is referenced by digest. A concurrent run may already have removed the name.
     let _ = store.remove(&name);
     let program = Program {
         command: config.entrypoint.into_iter().chain(config.command).collect(),
@@ -97,7 +99,7 @@ pub(super) fn prepare(
     Ok((made.digest, program))
 }
 
-/// The image that lends its kernel.
+/// Picks the image that supplies the kernel.
 fn kernel(host: &Host) -> Result<ImageName, ClusterError> {
     let images = host.store()?.list()?;
     let has_kernel = |image: &&stead_image::ImageSummary| {
@@ -107,26 +109,24 @@ fn kernel(host: &Host) -> Result<ImageName, ClusterError> {
     let usual = with_kernel.clone().find(|image| image.name.as_str() == USUAL);
     usual.or_else(|| with_kernel.next()).map(|image| image.name.clone()).ok_or_else(|| {
         ClusterError::Refused(
-            "no image of the store has a kernel, which a container needs to run as a machine: `stead image build images/base.yaml` makes one".to_owned(),
+            "cannot run a container as a machine: no image in the store has a kernel; build one with \
+             `stead image build images/base.yaml`".to_owned(),
         )
     })
 }
 
-/// What a machine file asks to be run, and with what root.
+/// The image and main program that a machine file resolves to.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
-    /// The image, as it was when this was made; `None` for a kernel.
+    /// The image digest at the time the machine was created. `None` if the machine boots a plain kernel.
     pub image: Option<Digest>,
-    /// Its one program; without one an image of Stead's has a shell on its console.
+    /// The main program. Without one, a Stead image runs a shell on its console.
     pub program: Option<Program>,
 }
 
 impl Origin {
-    /// Finds the image of a machine file, and makes it if it is a container's.
-    ///
-    /// # Errors
-    /// There is none, or it cannot be made.
+    /// Looks up the image that a machine file names, or builds it from a container image.
     pub fn find(
         host: &Host,
         file: &MachineFile,
@@ -141,7 +141,7 @@ impl Origin {
             }
             if program.command.is_empty() {
                 return Err(ClusterError::Refused(format!(
-                    "{} names no program: say which, after `--`",
+                    "container image {} has no entrypoint or command; pass a command after `--`",
                     container.path
                 )));
             }
@@ -158,17 +158,15 @@ impl Origin {
     }
 }
 
-/// The store for what is made of container images. Nobody else may enter it: their files may have been nobody else's.
-///
-/// # Errors
-/// It cannot be made.
+/// Opens the store for images built from containers. Only its owner can read it, because the source images may be
+/// private.
 pub fn own_store(host: &Host) -> Result<Store, ClusterError> {
     let dir = host.own.join("containers");
     files::private_dir(&dir)?;
     Ok(Store::open(&dir)?)
 }
 
-/// The store that has an image: one of this user's own, or the host's.
+/// Opens the store that contains `image`. The user's private stores take precedence over the host's.
 pub(super) fn store(host: &Host, image: &Digest) -> Result<Store, ClusterError> {
     for own in [host.own.join("containers"), host.own_images()] {
         if own.exists() {
@@ -181,7 +179,7 @@ pub(super) fn store(host: &Host, image: &Digest) -> Result<Store, ClusterError> 
     host.store()
 }
 
-/// The path and the reference of a container image, as typed: `PATH` or `PATH:REFERENCE`.
+/// Parses `PATH` or `PATH:REFERENCE`. Returns `None` if the path is not a container image.
 pub fn typed(text: &str, here: impl Fn(&Path) -> PathBuf) -> Option<OciBase> {
     let at = |path: &str| {
         let path = here(path.as_ref());

@@ -1,14 +1,14 @@
-//! Machines that outlive the command that started them: their files, what is done with them, and the way to their agents.
+//! Lifecycle and state files of machines that run in the background.
 //!
 //! ```text
 //! <machines>/
-//!   .lock            held while a machine is made, started or removed
+//!   .lock            held while a machine is created, started or removed
 //!   <name>/
-//!     request.json   what was asked for (made first): the machine is made from it at each start
-//!     machine.json   what its supervisor runs, and the supervisor's other files
-//!     access.json    the way to its agent, with a certificate
-//!     spec/node.json what its node boots with
-//!     root.raw       the changes of its image
+//!     request.json   the machine record; written first, and resolved again at each start
+//!     machine.json   the spec that the supervisor runs, next to the supervisor's other files
+//!     access.json    the agent's address and a client certificate
+//!     spec/node.json the node spec
+//!     root.raw       the persistent writable layer of the image
 //! ```
 
 use super::{
@@ -47,56 +47,55 @@ use stead_model::{
     node::{AGENT_PORT, AgentSpec},
 };
 
-/// Another command holds the lock for as long as a supervisor takes to start.
+/// Long enough for another command that holds the lock to start a supervisor.
 const LOCK_PATIENCE: Duration = Duration::from_secs(30);
-/// Pause between two attempts to reach an agent that has never answered.
+/// Interval between attempts to reach the agent of a booting machine.
 const KNOCK: Duration = Duration::from_millis(200);
-/// A machine that has not come up at this boot never will.
+/// A machine that has booted this many times without its agent answering is in a reboot loop.
 const HOPELESS: u32 = 4;
-/// As many lines of its console say why.
+/// Number of console lines included in a boot error.
 const CONSOLE_LINES: usize = 15;
-/// What a supervisor needs besides the machine's own time to end.
+/// Time allowed for the supervisor's cleanup, on top of the machine's grace period.
 const TEARDOWN: Duration = Duration::from_secs(5);
-/// The beginning of the names of directories that are being deleted.
+/// Name prefix of machine directories that are being deleted.
 const TRASH: &str = ".removed-";
-/// The same of those that are being filled.
+/// Name prefix of machine directories that are being created.
 const NEW: &str = ".new-";
-/// The lock of whoever fills one.
+/// Lock held while a staging directory is populated.
 const FILLING: &str = "lock";
-/// The lock of whoever copies a machine's disk.
+/// Lock held while a machine's root disk is copied.
 const COPYING: &str = "copying.lock";
 
-/// What a machine is made from.
 const REQUEST: &str = "request.json";
-/// The changes of its image.
+/// The disk image that holds the persistent writable layer.
 pub(super) const KEPT_FILE: &str = "root.raw";
 
-/// A machine in the background.
+/// A handle to a machine that runs in the background.
 #[derive(Debug, Clone)]
 pub struct Detached {
     name: NodeName,
     dir: PathBuf,
 }
 
-/// What a machine in the background is made from.
+/// The stored definition of a detached machine.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Request {
-    /// Version of this format: 1.
+    /// Format version, currently 1.
     pub schema: u32,
-    /// What was asked for.
     pub file: MachineFile,
-    /// What its paths are relative to.
+    /// The directory that relative paths in `file` are resolved against.
     pub base: PathBuf,
-    /// Its image, as it was then: what the machine has changed fits no other.
+    /// Pins the image, because the writable layer is only valid on top of the image it was created with.
     pub origin: Origin,
-    /// It ends with the command that starts it, which runs a program in it through the agent. Then its changes stay in memory.
+    /// The machine exists only to run one program through the agent, and stops when the command that started it exits.
+    /// Its writable layer is in memory.
     #[serde(default)]
     pub attended: bool,
-    /// Its part in a cluster. Then it keeps changes on its disks only.
+    /// Cluster membership. A member persists data only on its disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<Box<Member>>,
-    /// What disks are called whose place in the file has changed: others before them came or went while it ran.
+    /// Serials of disks whose position in `file` no longer determines their serial, because of hotplug.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub serials: BTreeMap<PathBuf, String>,
 }
@@ -106,20 +105,20 @@ impl Stored for Request {
 }
 
 impl Request {
-    /// For a machine that outlives the command and belongs to no cluster.
+    /// Creates the record of a persistent machine that is not a cluster member.
     pub fn new(file: MachineFile, base: PathBuf, origin: Origin) -> Self {
         let (attended, member, serials) = (false, None, BTreeMap::new());
         Self { schema: 1, file, base, origin, attended, member, serials }
     }
 
-    /// What the disk is called that stands there in the file.
+    /// Returns the serial of the disk at position `index` in the machine file.
     pub(super) fn serial(&self, at: usize) -> String {
         let path = self.base.join(&self.file.disks[at].path);
         self.serials.get(&path).cloned().unwrap_or_else(|| super::disk_serial(at))
     }
 }
 
-/// The way to an agent.
+/// The address of a machine's agent and the client certificate for it.
 #[derive(Serialize, Deserialize)]
 struct Access {
     address: SocketAddr,
@@ -130,7 +129,7 @@ impl Stored for Access {
     const FORMAT: Format = Format::new("agent access file");
 }
 
-/// What a disk was like: whoever writes to it changes that.
+/// File metadata that changes whenever a disk image is written to or replaced.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Seen {
     path: PathBuf,
@@ -139,7 +138,8 @@ struct Seen {
     modified_ns: i128,
 }
 
-/// What the disks of a machine are like that are there. Block devices do not tell.
+/// Fingerprints the machine's disk images. Skips missing files, and block devices, whose metadata does not reflect
+/// writes.
 fn seen(spec: &VmSpec) -> Vec<Seen> {
     let own = spec
         .vm
@@ -154,62 +154,55 @@ fn seen(spec: &VmSpec) -> Vec<Seen> {
     own.filter_map(|drive| look(&drive.path)).collect()
 }
 
-/// How far the life of a machine is.
+/// The lifecycle phase of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// It is being started, or boots again.
+    /// Booting or rebooting.
     Starting,
-    /// It runs.
     Running,
-    /// It was told to end, and has not yet.
+    /// A stop was requested and has not finished.
     Stopping,
-    /// It ended as it should.
+    /// Shut down normally.
     Stopped,
-    /// It halted, and its next start goes on from there.
+    /// Its state is saved, and the next start resumes from it.
     Suspended,
-    /// It crashed, or could not be started.
+    /// Crashed or failed to start.
     Failed,
-    /// It ended without a word: this host stopped or crashed, or its supervisor was killed.
+    /// Disappeared without recording an exit, because the host went down or the supervisor was killed.
     Lost,
 }
 
-/// What there is to say of a machine.
+/// The status of a machine, as shown by `stead machine ls`.
 #[derive(Debug, Clone, Serialize)]
 pub struct Summary {
-    /// Its name.
     pub name: NodeName,
-    /// How far its life is.
     pub phase: Phase,
-    /// Why it no longer runs, or stands still, where that is not what was asked for.
+    /// The reason for an unexpected stop or pause.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
-    /// The image or kernel that it boots.
+    /// The image name, container path or kernel path.
     pub boots: String,
-    /// What runs it; unknown before its first start.
+    /// `None` before the first start.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backend: Option<Backend>,
-    /// Virtual CPUs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpus: Option<u32>,
-    /// RAM.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<Bytes>,
-    /// Ports of this host that lead to it.
+    /// Host ports forwarded to the machine.
     pub publish: Vec<PublishWord>,
-    /// The process that runs it.
+    /// PID of the hypervisor, or of the machine's init in a namespace.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pid: Option<i32>,
-    /// Its supervisor, which takes signals.
+    /// PID of the supervisor. Send signals to this process.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub supervisor: Option<i32>,
 }
 
 impl Detached {
-    /// All of them, by name, also those that a command in the foreground has for its program. What a killed command left of one that it made or removed is none.
-    ///
-    /// # Errors
-    /// Their directory exists and cannot be read.
+    /// Lists all machines, sorted by name. Includes temporary machines that run a foreground program, but not partially
+    /// created or removed ones.
     pub fn list(host: &Host) -> Result<Vec<Self>, ClusterError> {
         Self::list_in(&host.machines())
     }
@@ -226,19 +219,16 @@ impl Detached {
         Ok(all)
     }
 
-    /// The one with this name.
-    ///
-    /// # Errors
-    /// [`ClusterError::NoMachine`].
+    /// Looks up a machine by name.
     pub fn find(host: &Host, name: &NodeName) -> Result<Self, ClusterError> {
         let found = Self::at(&host.machines(), name.clone());
         if found.exists() { Ok(found) } else { Err(ClusterError::NoMachine(name.clone())) }
     }
 
-    /// Makes one, without starting it.
+    /// Creates a machine without starting it.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] when the name is taken or there can be no such machine; nothing is made then.
+    /// Fails without leaving anything behind if the name is taken or the configuration is invalid.
     pub fn create(
         host: &Host,
         facts: &HostFacts,
@@ -248,7 +238,8 @@ impl Detached {
         Self::create_filled(host, facts, name, request, |_| Ok(()))
     }
 
-    /// As [`Self::create`], with what `fill` puts into its directory. It is there when that is complete, or never.
+    /// Like [`Self::create`], but calls `fill` to populate the directory. The machine appears atomically once `fill`
+    /// succeeds.
     pub(super) fn create_filled(
         host: &Host,
         facts: &HostFacts,
@@ -265,14 +256,15 @@ impl Detached {
         let machine = new.resolve(host, facts, request, None)?;
         if request.attended && !backend::has_way_in(machine.spec.backend) {
             let why =
-                format!("backend {} has no way into a machine, which a program needs", machine.spec.backend);
+                format!("backend {} cannot run a command: it does not support connections to the agent", machine.spec.backend);
             return Err(ClusterError::Refused(why));
         }
         if new.dir.exists() {
-            // Its files were deleted by hand, and it may still run.
+            // The machine's state files were deleted by hand, but it may still be running.
             if new.kept_file().exists() {
                 return Err(ClusterError::Refused(format!(
-                    "{} has the changes of a machine {name} that was made before, without its `request.json`: move them away first",
+                    "{} contains the root disk of an earlier machine {name} but no `request.json`; move \
+                     the directory away first",
                     new.dir.display()
                 )));
             }
@@ -285,7 +277,7 @@ impl Detached {
             .map_err(ClusterError::file("lock", &made))
             .inspect_err(|_| drop(fs::remove_dir_all(&made)))?;
         let filling = filling.ok_or_else(|| {
-            ClusterError::Refused(format!("another command is making a machine {name}: choose another name"))
+            ClusterError::Refused(format!("another command is creating machine {name}; choose another name"))
         })?;
         drop(lock);
         let filled = fill(&made).and_then(|()| {
@@ -303,23 +295,20 @@ impl Detached {
         Ok(new)
     }
 
-    /// Refuses a name that another machine has.
     fn check_free(&self) -> Result<(), ClusterError> {
         match self.exists() {
             true => Err(ClusterError::Refused(format!(
-                "there is already a machine {0}: `stead machine start {0}` starts it; use another name for a new one",
+                "machine {0} already exists; start it with `stead machine start {0}`, or choose another name",
                 self.name
             ))),
             false => Ok(()),
         }
     }
 
-    /// Starts it, unless it runs. Its supervisor has it when this returns; whether it boots is for [`Detached::wait`].
-    ///
-    /// # Errors
-    /// What it is made from is gone, or its supervisor does not start.
+    /// Starts the machine if it is not running. Returns once the supervisor is up; use [`Detached::wait`] to wait for
+    /// the boot.
     pub fn start(&self, host: &Host, facts: &HostFacts) -> Result<(), ClusterError> {
-        // Without the lock: a clean end takes its time.
+        // Do this before taking the lock, because a clean shutdown can be slow.
         supervise::finish_end(&self.dir).map_err(|e| self.failed("stop", e))?;
         let _lock = self.lock()?;
         let request = self.request()?;
@@ -329,7 +318,7 @@ impl Detached {
         let copying = self.dir.join(COPYING);
         if Lock::is_held(&copying).unwrap_or(false) {
             return Err(ClusterError::Refused(format!(
-                "the disk of machine {} is being copied: start it when `stead machine fork` has ended",
+                "the root disk of machine {} is being copied; start it after `stead machine fork` has finished",
                 self.name
             )));
         }
@@ -338,12 +327,13 @@ impl Detached {
             && !manifest.exists()
         {
             return Err(ClusterError::Refused(format!(
-                "the image of machine {} is gone from the store, which had it as {}: the machine's changes fit no other; build the image again from the same inputs, or remove the machine",
+                "the image of machine {} is no longer in the store ({}), and its root disk only works with \
+                 that image; rebuild the image from the same inputs, or remove the machine",
                 self.name,
                 manifest.display()
             )));
         }
-        // One that is damaged is made anew.
+        // A corrupt spec is ignored here and regenerated below.
         if let Some(suspended) = self.spec().ok().flatten().filter(backend::is_suspended) {
             return self.go_on(host, suspended);
         }
@@ -354,7 +344,7 @@ impl Detached {
         let machine = self.resolve(host, facts, &request, Some(&door))?;
         if let Some(kept) = machine.kept().filter(|kept| self.has_spoken() && !kept.exists()) {
             return Err(ClusterError::Refused(format!(
-                "{} is gone, which keeps the changes of machine {}",
+                "{} is missing; it is the root disk of machine {}",
                 kept.display(),
                 self.name
             )));
@@ -374,13 +364,14 @@ impl Detached {
             .map_err(|e| self.failed("start", e))
     }
 
-    /// Starts it where it was suspended: as it was then, but for the port of this host that leads to its agent.
+    /// Resumes a suspended machine. Only the host port that is forwarded to the agent changes.
     fn go_on(&self, host: &Host, mut spec: VmSpec) -> Result<(), ClusterError> {
         let Plain::<Vec<Seen>>(before) = files::read_json(&self.seen_file())?.unwrap_or_default();
         let now = seen(&spec);
         if let Some(changed) = before.iter().find(|disk| !now.contains(disk)) {
             return Err(ClusterError::Refused(format!(
-                "disk {} is gone or was changed since machine {1} was suspended, which remembers what was on it and would destroy it; `stead machine stop --kill {1}` forgets where it was",
+                "disk {} was changed or removed after machine {1} was suspended, and resuming would \
+                 corrupt it; discard the suspended state with `stead machine stop --kill {1}`",
                 changed.path.display(),
                 self.name
             )));
@@ -405,10 +396,10 @@ impl Detached {
         self.dir.join("access.json")
     }
 
-    /// Waits until all services of its node run. Without an agent there is nothing to wait for.
+    /// Waits until all of the node's services are running. Returns immediately if the machine has no agent.
     ///
     /// # Errors
-    /// [`ClusterError::Node`]: it has ended, or does not come up.
+    /// Fails if the machine stops or does not become ready in time.
     pub async fn wait(&self, events: &Events) -> Result<(), ClusterError> {
         let Some(agent) = self.way_in()? else { return Ok(()) };
         let spec = self.spec()?.ok_or_else(|| ClusterError::MachineStopped(self.name.clone()))?;
@@ -419,16 +410,16 @@ impl Detached {
             () = self.ended() => {}
             () = tokio::time::sleep(patience) => {}
             () = self.keeps_rebooting() => {
-                let why = "it boots again and again, and never comes up".to_owned();
+                let why = "it keeps rebooting without becoming ready".to_owned();
                 let tail = files::tail(&console::path(&self.dir), CONSOLE_LINES);
                 return Err(ClusterError::Node { cluster: None, node: self.name.clone(), why, tail });
             }
         }
         let what = "its services to run";
         let status = match waited.until(&agent, events, Instant::now() + patience, what, health::runs).await {
-            // Its one program may be a short one.
+            // A short main program may already have finished.
             Err(ClusterError::Node { .. }) if self.has_stopped() => return Ok(()),
-            // Its supervisor knows better than those who wait.
+            // The supervisor's error is more specific.
             Err(ClusterError::Node { .. }) if let Some(why) = self.failure() => {
                 let (node, tail) = (self.name.clone(), String::new());
                 return Err(ClusterError::Node { cluster: None, node, why, tail });
@@ -439,53 +430,57 @@ impl Detached {
         Ok(())
     }
 
-    /// Whether anything was ever printed on its console: else it never ran.
+    /// Returns whether the machine has ever written to its console, which shows that it has run.
     pub fn has_spoken(&self) -> bool {
         console::path(&self.dir).metadata().is_ok_and(|about| about.len() > 0)
     }
 
-    /// Whether its kernel has panicked, as its console says.
+    /// Returns whether the console log shows a kernel panic.
     pub fn has_panicked(&self) -> bool {
         console::has_panicked(&self.dir)
     }
 
-    /// Whether it has ended as it should.
+    /// Returns whether the machine has shut down normally.
     fn has_stopped(&self) -> bool {
         supervise::observe(&self.dir).is_none()
             && supervise::last_state(&self.dir).is_some_and(|state| state.phase == MachinePhase::Stopped)
     }
 
-    /// Why its supervisor has given up.
+    /// Returns the error that the supervisor recorded, if the machine has failed.
     fn failure(&self) -> Option<String> {
         let ended = supervise::last_state(&self.dir).filter(|_| supervise::observe(&self.dir).is_none());
         ended.filter(|state| state.phase == MachinePhase::Failed).and_then(|state| state.error)
     }
 
-    /// Waits until it has booted so often that it will never come up: a kernel that panics reboots.
+    /// Completes when the machine is in a reboot loop, typically because its kernel panics.
     async fn keeps_rebooting(&self) {
         while supervise::observe(&self.dir).is_none_or(|state| state.boots < HOPELESS) {
             tokio::time::sleep(KNOCK).await;
         }
     }
 
-    /// Waits until it no longer runs.
+    /// Completes when the machine is no longer running.
     async fn ended(&self) {
         while supervise::observe(&self.dir).is_some() {
             tokio::time::sleep(KNOCK).await;
         }
     }
 
-    /// Stops it, unless it does not run: cleanly within its time, or at once. The answer is what there is to say of its end.
+    /// Stops the machine if it is running: immediately if `kill` is set, otherwise gracefully. Returns the error that
+    /// the supervisor recorded during the stop, if any.
+    ///
+    /// For a suspended machine, `kill` discards the saved state.
     ///
     /// # Errors
-    /// Even when killed it does not end. One that is suspended does not run: if `at_once` it forgets where it was.
+    /// Fails if the machine survives being killed, or if it is suspended and `kill` is not set.
     pub fn stop(&self, at_once: bool) -> Result<Option<String>, ClusterError> {
         if supervise::observe(&self.dir).is_none()
             && self.spec().ok().flatten().is_some_and(|spec| backend::is_suspended(&spec))
         {
             if !at_once {
                 return Err(ClusterError::Refused(format!(
-                    "machine {0} is suspended: `stead machine start {0}` goes on with it, `stead machine stop --kill {0}` forgets where it was",
+                    "machine {0} is suspended; resume it with `stead machine start {0}`, or discard the \
+                     suspended state with `stead machine stop --kill {0}`",
                     self.name
                 )));
             }
@@ -497,7 +492,7 @@ impl Detached {
         Ok(supervise::last_state(&self.dir).and_then(|state| state.error).filter(|_| ran))
     }
 
-    /// Fails if a newer Stead made or started the machine.
+    /// Fails if a newer version of Stead created or started the machine.
     fn refuse_newer(&self) -> Result<(), ClusterError> {
         crate::formats::refuse_newer::<Request>(&self.request_file())?;
         crate::formats::refuse_newer::<VmSpec>(&self.dir.join("machine.json"))?;
@@ -515,33 +510,33 @@ impl Detached {
         ended.map_err(|e| self.failed("stop", e))
     }
 
-    /// Writes down where it is, and ends it. Its next start goes on from there.
+    /// Saves the machine's state and stops it. The next start resumes from that state.
     ///
     /// # Errors
-    /// It does not run, or its backend cannot.
+    /// Fails if the machine is not running or its backend does not support suspending.
     pub async fn suspend(&self) -> Result<(), ClusterError> {
         let spec = self.spec()?.filter(|_| supervise::observe(&self.dir).is_some());
         let spec = spec.ok_or_else(|| ClusterError::MachineStopped(self.name.clone()))?;
-        // Its supervisor finishes or undoes this if this process does not.
+        // If this process dies, the supervisor completes or rolls back the suspend.
         let path = supervise::suspending(&self.dir);
         let lock = Lock::take(&path, Duration::ZERO).map_err(ClusterError::file("lock", &path))?;
         let _lock = lock.ok_or_else(|| ClusterError::MachineBusy(self.name.clone()))?;
         self.refuse_newer()?;
-        // It stands still by then, and its disks are written.
+        // Called once the VM is paused and its disks are flushed.
         let note = || stead_files::write_json(&self.seen_file(), &Plain(seen(&spec)), Durability::Durable);
         backend::suspend(&spec, &note).await.map_err(|e| super::refused(&self.name, "suspend", e))?;
         self.end(true)
     }
 
-    /// Where it is written what its disks were like when it was suspended.
+    /// Returns the file that holds the disk fingerprints taken at suspend time.
     fn seen_file(&self) -> PathBuf {
         self.dir.join("disks.json")
     }
 
-    /// Removes it with the changes of its image. Disks that were given to it stay. One that runs is killed if `force`.
+    /// Removes the machine and its writable layer, but not the user's disks.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] when it runs, or it cannot be removed.
+    /// Fails if the machine is running, unless `force` is set, which kills it first.
     pub fn remove(self, force: bool) -> Result<(), ClusterError> {
         if force {
             self.end(true)?;
@@ -549,7 +544,7 @@ impl Detached {
         let lock = self.lock()?;
         if supervise::observe(&self.dir).is_some() {
             return Err(ClusterError::Refused(format!(
-                "machine {0} runs: `stead machine stop {0}` stops it, `--force` kills it first",
+                "machine {0} is running; stop it with `stead machine stop {0}`, or pass --force to kill it",
                 self.name
             )));
         }
@@ -558,51 +553,49 @@ impl Detached {
         Ok(())
     }
 
-    /// Deletes its directory, which is nobody's from the first moment on. The lock is held.
+    /// Renames the machine's directory, so that the machine disappears atomically, and then deletes it. The caller must
+    /// hold the lock.
     fn delete(&self) -> Result<(), ClusterError> {
         if let Some(spec) = self.spec().ok().flatten() {
-            // What is mounted in it must not be deleted.
+            // Unmount first, so that the contents of mounted file systems are not deleted.
             supervise::cleanup_alone(&spec)
                 .map_err(|e| self.failed("clean up", MachineError::Teardown(e)))?;
         }
         files::check_unmounted(&self.dir)?;
         let trash = self.dir.with_file_name(format!("{TRASH}{}", self.name));
         match fs::rename(&self.dir, &trash) {
-            // Another command was faster.
+            // Another command removed it first.
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
             renamed => renamed.map_err(ClusterError::file("remove", &self.dir))?,
         }
         files::remove_tree(&trash)
     }
 
-    /// Holds its disk for a copy: nobody starts it meanwhile, or copies it at the same time.
+    /// Locks the root disk for copying, which blocks starts and other copies.
     pub(super) fn hold_disk(&self) -> Result<Lock, ClusterError> {
         let path = self.dir.join(COPYING);
         let held = Lock::wait(&path).map_err(ClusterError::file("lock", &path))?;
-        // Whoever was starting it has done so.
+        // Wait for any start that is in progress.
         let _lock = self.lock()?;
         Ok(held)
     }
 
-    /// Whether it is a member of a cluster, as a pod's is.
-    ///
-    /// # Errors
-    /// Its files are damaged.
+    /// Returns whether the machine is a cluster member, like the VM of a pod.
     pub fn is_member(&self) -> Result<bool, ClusterError> {
         Ok(self.request()?.member.is_some())
     }
 
-    /// Whether a command that ran a program in it was killed: it has ended, and is nobody's any more.
+    /// Returns whether this is a temporary machine left behind by a killed command.
     fn is_left(&self) -> bool {
         self.request().is_ok_and(|request| request.attended)
             && self.dir.join("state.json").exists()
             && supervise::observe(&self.dir).is_none()
     }
 
-    /// A client of its agent.
+    /// Returns a client for the machine's agent.
     ///
     /// # Errors
-    /// [`ClusterError::MachineStopped`], or it has none.
+    /// Fails if the machine is not running or has no agent.
     pub fn agent(&self) -> Result<Client, ClusterError> {
         if supervise::observe(&self.dir).is_none() {
             return Err(ClusterError::MachineStopped(self.name.clone()));
@@ -610,28 +603,25 @@ impl Detached {
         self.way_in()?.ok_or_else(|| {
             let name = &self.name;
             ClusterError::Refused(format!(
-                "machine {name} has no agent: that takes an image, and the backend qemu; `stead machine console {name}` leads to it"
+                "machine {name} has no agent, which requires an image and the qemu backend; use `stead \
+                 machine console {name}` instead"
             ))
         })
     }
 
-    /// What there is to say of it.
-    ///
-    /// # Errors
-    /// Its files are damaged.
     pub fn summary(&self) -> Result<Summary, ClusterError> {
         let (request, spec) = (self.request()?, self.spec()?);
         let state = supervise::observe(&self.dir);
         let last = state.clone().or_else(|| supervise::last_state(&self.dir));
         let (phase, why) = match phase(state.is_some(), last.as_ref(), supervise::host_boot().as_deref()) {
-            // It stays so when it could not go on, and says why.
+            // A machine that failed to resume is still suspended. Keep the error as the reason.
             (Phase::Stopped | Phase::Failed | Phase::Lost, why)
                 if spec.as_ref().is_some_and(backend::is_suspended) =>
             {
                 (Phase::Suspended, why)
             }
             (Phase::Running, _) if supervise::no_room(&self.dir).exists() => {
-                let why = "it stands still until there is room on this host's disk";
+                let why = "paused until disk space is freed on the host";
                 (Phase::Running, Some(why.to_owned()))
             }
             other => other,
@@ -655,18 +645,12 @@ impl Detached {
         })
     }
 
-    /// What its supervisor runs or ran last; `None` before its first start.
-    ///
-    /// # Errors
-    /// The file is damaged.
+    /// Returns the spec of the current or most recent run, or `None` before the first start.
     pub fn spec(&self) -> Result<Option<VmSpec>, ClusterError> {
         files::read_json(&self.dir.join("machine.json"))
     }
 
-    /// The files of the image store that it needs, its image's manifest among them.
-    ///
-    /// # Errors
-    /// Its files are damaged.
+    /// Returns the blobs in the image store that the machine depends on, including its image manifest.
     pub fn files(&self) -> Result<Vec<Digest>, ClusterError> {
         let vm = self.spec()?.map(|spec| spec.vm);
         let paths = vm.iter().flat_map(|vm| {
@@ -676,12 +660,10 @@ impl Detached {
         Ok(paths.filter_map(|path| Digest::of_blob(path)).chain(self.request()?.origin.image).collect())
     }
 
-    /// Its name.
     pub fn name(&self) -> &NodeName {
         &self.name
     }
 
-    /// Its directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -698,17 +680,16 @@ impl Detached {
         self.dir.join(REQUEST)
     }
 
-    /// Where it keeps the changes of its image, unless it was told another place.
+    /// Returns the default path of the root disk.
     fn kept_file(&self) -> PathBuf {
         self.dir.join(KEPT_FILE)
     }
 
-    /// What it is made from.
     pub(super) fn request(&self) -> Result<Request, ClusterError> {
         files::read_json(&self.request_file())?.ok_or_else(|| ClusterError::NoMachine(self.name.clone()))
     }
 
-    /// Holds off other commands, and deletes what killed ones left of machines that they made or removed.
+    /// Takes the lock on the machines directory, and cleans up after killed commands.
     pub(super) fn lock(&self) -> Result<Lock, ClusterError> {
         let machines = self.dir.parent().unwrap_or(&self.dir);
         files::private_dir(machines)?;
@@ -721,7 +702,7 @@ impl Detached {
             let name = name.to_string_lossy();
             let is_being_filled = || matches!(Lock::take(&path.join(FILLING), Duration::ZERO), Ok(None));
             if name.starts_with(TRASH) || (name.starts_with(NEW) && !is_being_filled()) {
-                // It is nobody's, and keeps nobody from anything else.
+                // Best effort: a leftover directory does not block anything.
                 let _ = files::remove_tree(&path);
             }
         }
@@ -775,8 +756,10 @@ impl Detached {
     }
 }
 
-/// Waits until an agent answers. What forwards a port takes connections before the machine can, and may forget them: whoever waits for
-/// the answer to one waits in vain, so there are always several.
+/// Waits until the agent responds.
+///
+/// The port forwarder accepts connections before the guest is listening and may never answer them, so several attempts
+/// are kept in flight.
 async fn first_answer(agent: &Client) {
     let mut answers = FuturesUnordered::new();
     loop {
@@ -792,7 +775,7 @@ async fn first_answer(agent: &Client) {
     }
 }
 
-/// How far the life of a machine is, whose supervisor lives or not, and said this last. Pure.
+/// Derives the phase and its reason from whether the supervisor is alive and the last state that it recorded.
 fn phase(supervised: bool, last: Option<&MachineState>, host_boot: Option<&str>) -> (Phase, Option<String>) {
     let Some(last) = last else { return (Phase::Stopped, None) };
     match (supervised, last.phase) {
@@ -804,7 +787,7 @@ fn phase(supervised: bool, last: Option<&MachineState>, host_boot: Option<&str>)
         (false, _) => {
             let why = match last.host_boot.as_deref() == host_boot {
                 true => "its supervisor was killed",
-                false => "this host has rebooted since",
+                false => "the host has rebooted",
             };
             (Phase::Lost, Some(why.to_owned()))
         }
@@ -813,12 +796,13 @@ fn phase(supervised: bool, last: Option<&MachineState>, host_boot: Option<&str>)
 
 fn free_port() -> Result<u16, ClusterError> {
     let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|socket| socket.local_addr());
-    Ok(free.map_err(|e| ClusterError::Refused(format!("this host has no free port: {e}")))?.port())
+    Ok(free.map_err(|e| ClusterError::Refused(format!("cannot allocate a local port: {e}")))?.port())
 }
 
-/// A way to the agent of a machine that is about to start, and the certificate for this end of it. Each start has its own.
+/// Creates an agent endpoint and a matching client certificate. Each start gets new ones.
 fn door(machine: &NodeName) -> Result<(Door, Identity), ClusterError> {
-    // passt takes the port when the machine starts. Should another program be faster, the start fails, and the next has another.
+    // passt binds the port when the machine starts. If another process takes it first, that start fails and the next
+    // one picks a new port.
     let port = free_port()?;
     let cluster = ClusterName::new("machine").map_err(|e| ClusterError::Refused(e.to_string()))?;
     let failed = |e: PkiError| ClusterError::Pki { cluster: cluster.clone(), source: Box::new(e) };
@@ -834,7 +818,8 @@ fn door(machine: &NodeName) -> Result<(Door, Identity), ClusterError> {
     Ok((Door { port, agent }, ca.issue_client("owner", now).map_err(failed)?))
 }
 
-/// The same for a member of a cluster, whose agent others reach, too.
+/// Creates the agent endpoint of a cluster member from the cluster's certificates, so that other members can connect
+/// too.
 fn door_of(member: &Member) -> Result<(Door, Identity), ClusterError> {
     let agent = member.agent.clone().into_agent_spec((Ipv6Addr::UNSPECIFIED, AGENT_PORT).into());
     Ok((Door { port: free_port()?, agent }, member.client.clone()))

@@ -1,6 +1,6 @@
-//! Devices of a machine that is there: their limits, and those that come and go.
+//! Hotplug and rate limit changes for an existing machine.
 //!
-//! Owns what a change means for the machine now and at later starts. How it reaches a running machine is the backend's.
+//! Each change is applied to the running machine and saved for later starts. The backend does the actual hotplug.
 
 use super::{
     check_free,
@@ -27,27 +27,26 @@ use stead_model::{
 };
 use tokio::time::timeout;
 
-/// Limits of devices of a machine that is there, in the words of its machine file. Everything else in the words is as it was.
+/// New limits for a machine's devices, in machine file syntax. Other device options cannot be changed.
 #[derive(Debug, Default)]
 pub struct Adjustment {
-    /// Disks, by their absolute paths. The guest learns of a new size, too.
+    /// Disks, identified by absolute path. The guest is also notified if the disk image was resized.
     pub disks: Vec<DiskWord>,
-    /// Interfaces, by what they are plugged into.
+    /// NICs, identified by the tap or switch that they are connected to.
     pub nics: Vec<NicWord>,
-    /// Memory that the host takes back.
+    /// The amount of memory to reclaim from the guest.
     pub balloon: Option<Bytes>,
 }
 
-/// Devices that are to come or go, in the words of a machine file. The paths of disks are absolute.
+/// Devices to attach or detach, in machine file syntax. Disk paths must be absolute.
 #[derive(Debug, Default)]
 pub struct Devices {
-    /// Disks.
     pub disks: Vec<DiskWord>,
-    /// Interfaces.
     pub nics: Vec<NicWord>,
 }
 
-/// Says what the guest calls the disk with this serial, and gives it the name that those have which were there at the start.
+/// Waits for the disk with serial `$1`, prints its device path, and creates the `by-serial` link that disks present at
+/// boot have.
 const NAME: &str = r#"
 tries=0
 while [ $((tries += 1)) -le 120 ]; do
@@ -62,13 +61,14 @@ done
 exit 1
 "#;
 
-/// A guest that does not answer within this says nothing: whoever waits for it keeps others waiting.
+/// Timeout for a query to the guest. It is short because the caller holds the lock on all machines.
 const GUEST_PATIENCE: Duration = Duration::from_secs(8);
 
-/// How long a guest may take to find a new disk. On PCI Express it waits a second before it looks, and emulation may be starved.
+/// Time allowed for the guest to detect a new disk. PCI Express hotplug has a one-second delay, and an emulated guest
+/// may be starved of CPU.
 const NAMING_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Exits with success if a disk with this serial is mounted, a swap space, or part of something else.
+/// Exits 0 if the disk with serial `$1` is mounted, used as swap, or held by another block device.
 const IN_USE: &str = r#"
 for disk in /sys/block/*; do
     [ "$(cat "$disk/serial" 2>/dev/null)" = "$1" ] || continue
@@ -80,10 +80,7 @@ exit 1
 "#;
 
 impl Detached {
-    /// Changes limits of its devices: at once if it runs, and for later starts.
-    ///
-    /// # Errors
-    /// It has no such device, or its backend cannot.
+    /// Changes device limits. The change applies immediately if the machine is running, and persists.
     pub async fn adjust(&self, wanted: &Adjustment) -> Result<(), ClusterError> {
         let refuse = |what: String| ClusterError::Refused(format!("machine {} has no {what}", self.name()));
         let _lock = self.lock()?;
@@ -137,11 +134,11 @@ impl Detached {
         }
         if let Some(balloon) = wanted.balloon {
             if spec.vm.extras.balloon.is_none() {
-                return Err(refuse("balloon: `--balloon` of `stead machine run` gives it one".to_owned()));
+                return Err(refuse("balloon device; create the machine with `stead machine run --balloon`".to_owned()));
             }
             if balloon >= spec.vm.memory {
                 return Err(ClusterError::Refused(format!(
-                    "balloon: {balloon} is not less than the memory, {}",
+                    "balloon size {balloon} must be less than the machine's memory ({})",
                     spec.vm.memory
                 )));
             }
@@ -156,12 +153,12 @@ impl Detached {
         files::write_json(&self.request_file(), &request).map(drop)
     }
 
-    /// Gives it more devices: at once if it runs, and for later starts.
+    /// Attaches devices, using hotplug if the machine is running. The change persists.
+    ///
+    /// Returns the guest's device paths for the new disks, if the agent reports them.
     ///
     /// # Errors
-    /// There can be no such device, or its backend cannot. Those before it are there.
-    ///
-    /// The answer is what the guest calls the disks, as far as it tells.
+    /// Stops at the first device that cannot be attached. Earlier devices stay attached.
     pub async fn attach(&self, wanted: Devices) -> Result<Vec<String>, ClusterError> {
         let mut names = Vec::new();
         let _lock = self.lock()?;
@@ -172,7 +169,7 @@ impl Detached {
             let known = request.file.disks.iter().map(|disk| request.base.join(&disk.path));
             let used = spec.iter().flat_map(|spec| &spec.vm.drives).map(|drive| drive.path.clone());
             if known.chain(used).any(|path| is_same(&path)) {
-                let why = format!("machine {} has disk {} already", self.name(), drive.path.display());
+                let why = format!("machine {} already has disk {}", self.name(), drive.path.display());
                 return Err(ClusterError::Refused(why));
             }
             check_free(&drive)?;
@@ -186,7 +183,7 @@ impl Detached {
                 continue;
             };
             drive.slot = Some(self.free_slot(spec)?);
-            // Written down first: who interrupts this leaves a disk that can be detached.
+            // Save first, so that an interrupted attach leaves a disk that can be detached.
             spec.vm.drives.push(drive.clone());
             self.keep(Some(spec), &request)?;
             if let Err(e) = self.plug(spec, &Device::Drive(drive.clone())).await {
@@ -206,12 +203,13 @@ impl Detached {
         for mut word in wanted.nics {
             if matches!(&word.kind, NicKind::Tap(tap) if tap == "none") {
                 return Err(ClusterError::Refused(
-                    "name a tap or a switch: `none` is no interface".to_owned(),
+                    "cannot attach NIC `none`: specify a tap device or a switch".to_owned(),
                 ));
             }
             if word.address.is_some() {
                 let why = format!(
-                    "{word}: an address is given to interfaces that are there at the start; give it to this one in the machine"
+                    "cannot attach {word} with a static address; attach it without one and configure the \
+                     address in the guest"
                 );
                 return Err(ClusterError::Refused(why));
             }
@@ -220,7 +218,7 @@ impl Detached {
                 return Err(ClusterError::Refused(why));
             }
             if word.kind == NicKind::User {
-                let why = "an interface `user` is there from the start, or not at all".to_owned();
+                let why = "a `user` NIC cannot be attached; it must be configured when the machine is created".to_owned();
                 return Err(ClusterError::Refused(why));
             }
             let mut nics = request.file.nics();
@@ -237,7 +235,7 @@ impl Detached {
                 self.plug(spec, &Device::Nic(nic.clone())).await?;
                 spec.vm.nics.push(nic);
             }
-            // The same when it starts again, wherever it stands then.
+            // Pin the MAC address, so that it does not depend on the NIC's position at later starts.
             word.mac = mac;
             nics.push(word);
             request.file.nics = Some(nics);
@@ -246,10 +244,10 @@ impl Detached {
         Ok(names)
     }
 
-    /// Takes devices away: at once if it runs, and for later starts. `force` does so to disks whose use nobody can tell.
+    /// Detaches devices, using hot-unplug if the machine is running. The change persists.
     ///
     /// # Errors
-    /// It has no such device, the guest uses it or does not let go of it, or its backend cannot.
+    /// Fails if the guest does not release a device. Unless `force` is set, also fails if a disk is or may be in use.
     pub async fn detach(&self, wanted: Devices, force: bool) -> Result<(), ClusterError> {
         let refuse = |what: String| ClusterError::Refused(format!("machine {} has no {what}", self.name()));
         let _lock = self.lock()?;
@@ -267,7 +265,7 @@ impl Detached {
                 backend::detach(spec, &device).await.map_err(|e| refused(self.name(), "change", e))?;
                 spec.vm.drives.remove(drive);
             }
-            // Those after it keep their names.
+            // Pin the serials of the disks that follow.
             for later in at + 1..request.file.disks.len() {
                 let (path, serial) =
                     (request.base.join(&request.file.disks[later].path), request.serial(later));
@@ -291,7 +289,7 @@ impl Detached {
                 }
             }
             nics.remove(at);
-            // Those after it keep their addresses.
+            // Pin the MAC addresses of the NICs that follow.
             for (place, nic) in nics.iter_mut().enumerate().skip(at) {
                 nic.mac.get_or_insert_with(|| self.address(place + 1));
             }
@@ -301,16 +299,13 @@ impl Detached {
         Ok(())
     }
 
-    /// What its screen shows, as PNG.
-    ///
-    /// # Errors
-    /// It does not run, or has no screen.
+    /// Captures the machine's screen as a PNG image.
     pub async fn screenshot(&self) -> Result<Vec<u8>, ClusterError> {
         let _lock = self.lock()?;
         let spec = self.running()?.ok_or_else(|| ClusterError::MachineStopped(self.name().clone()))?;
         if !spec.vm.extras.screen {
             let why =
-                format!("machine {} has no screen: `--screen` gives it one when it is made", self.name());
+                format!("machine {} has no display; create it with --screen", self.name());
             return Err(ClusterError::Refused(why));
         }
         let path = self.dir().join("screen.png");
@@ -320,22 +315,22 @@ impl Detached {
         picture
     }
 
-    /// The hardware address of the interface that stands there in its machine file.
+    /// Returns the MAC address of the NIC at position `at` in the machine file.
     fn mac(&self, nics: &[NicWord], at: usize) -> MacAddress {
         nics[at].mac.unwrap_or_else(|| self.address(at))
     }
 
-    /// The hardware address of an interface that was given none.
+    /// Returns the generated MAC address for the NIC at position `at`.
     fn address(&self, at: usize) -> MacAddress {
         Nic::address(&station(self.dir().parent().unwrap_or(self.dir()), self.name()), at)
     }
 
-    /// What its supervisor runs, if it does.
+    /// Returns the spec if the machine is running. Fails if it is suspended.
     fn running(&self) -> Result<Option<VmSpec>, ClusterError> {
         let spec = self.spec()?;
         if spec.as_ref().is_some_and(backend::is_suspended) {
             let why =
-                format!("machine {0} is suspended: `stead machine start {0}` goes on with it", self.name());
+                format!("machine {0} is suspended; resume it with `stead machine start {0}`", self.name());
             return Err(ClusterError::Refused(why));
         }
         Ok(spec.filter(|_| supervise::observe(self.dir()).is_some()))
@@ -356,22 +351,22 @@ impl Detached {
         files::write_json(&self.request_file(), request).map(drop)
     }
 
-    /// Refuses to take a disk away that the guest uses.
+    /// Fails unless the guest confirms that the disk is not in use.
     async fn check_idle(&self, drive: &Drive) -> Result<(), ClusterError> {
         let refuse = |why: &str| ClusterError::Refused(format!("disk {} {why}", drive.path.display()));
-        let unknown = "may be in use, and nobody there can tell: unmount it, and say `--force`";
+        let unknown = "may be in use, and the guest cannot be queried; unmount it, then pass --force";
         let agent = self.agent().map_err(|_| refuse(unknown))?;
         let question = ["sh", "-c", IN_USE, "sh", &drive.serial];
         let asked = timeout(GUEST_PATIENCE, run(&agent, &question));
         match asked.await.map_err(|_| refuse(unknown))??.0 {
             Some(1) => Ok(()),
-            Some(0) => Err(refuse("is in use: unmount it in the machine first")),
+            Some(0) => Err(refuse("is in use; unmount it in the guest first")),
             _ => Err(refuse(unknown)),
         }
     }
 }
 
-/// Runs a command to its end. The answer is its exit code, and what it said.
+/// Runs a command in the guest, and returns its exit code and standard output.
 async fn run(agent: &Client, command: &[&str]) -> Result<(Option<i32>, String), ClusterError> {
     let request = ExecRequest {
         command: command.iter().map(|word| (*word).to_owned()).collect(),

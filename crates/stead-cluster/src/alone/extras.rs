@@ -1,4 +1,4 @@
-//! What not every machine has: from the words of a machine file to paths and numbers.
+//! Resolves and validates the optional features of a machine file: metadata, balloon, vsock and jail.
 
 use super::Wanted;
 use crate::ClusterError;
@@ -10,15 +10,15 @@ use std::{
 use stead_machine::vm::{Extras, Owner};
 use stead_model::Bytes;
 
-/// The largest file of metadata, bytes. The guest's kernel or Firecracker keeps all of it in memory.
+/// Maximum size of a metadata file in bytes. The guest kernel or Firecracker holds the entire file in memory.
 const MOST_METADATA: u64 = 1 << 20;
 
-/// Makes every choice that the file leaves open, for a machine with so much memory.
+/// Resolves the optional features for a machine with `memory` of RAM.
 pub(super) fn resolve(wanted: Wanted<'_>, memory: Bytes) -> Result<Extras, ClusterError> {
     let Wanted { file, base, name, .. } = wanted;
     if let Some(balloon) = file.balloon.filter(|balloon| *balloon >= memory) {
         return Err(ClusterError::Refused(format!(
-            "balloon: {balloon} is not less than the memory, {memory}"
+            "balloon size {balloon} must be less than the machine's memory ({memory})"
         )));
     }
     Ok(Extras {
@@ -37,37 +37,37 @@ pub(super) fn resolve(wanted: Wanted<'_>, memory: Bytes) -> Result<Extras, Clust
     })
 }
 
-/// Checks that a file has a JSON object. Errors have none of it: it may be secret.
+/// Checks that the file contains a JSON object. Errors never quote the contents, which may be secret.
 fn metadata(path: PathBuf) -> Result<PathBuf, ClusterError> {
     let refuse = |why: String| Err(ClusterError::Refused(format!("metadata {}: {why}", path.display())));
-    // A pipe would have to be read more than once.
+    // The file is read more than once, which a pipe does not allow.
     if path.metadata().is_ok_and(|about| !about.is_file()) {
-        return refuse("it is no file".to_owned());
+        return refuse("not a regular file".to_owned());
     }
     let text = match stead_files::input::read(&path, MOST_METADATA) {
         Ok(text) => text,
         Err(e) if e.kind() == ErrorKind::FileTooLarge => {
-            return refuse(format!("it is larger than {}", Bytes(MOST_METADATA)));
+            return refuse(format!("file is larger than {}", Bytes(MOST_METADATA)));
         }
-        Err(e) => return refuse(format!("cannot read it: {e}")),
+        Err(e) => return refuse(format!("cannot read file: {e}")),
     };
     // The guest gets the file's bytes unchanged.
     if matches!(text[..], [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
-        return refuse("it begins with a byte order mark; save it as UTF-8 without one".to_owned());
+        return refuse("file starts with a byte order mark; save it as UTF-8 without one".to_owned());
     }
     match serde_json::from_slice::<serde_json::Value>(&text) {
         Ok(value) if value.is_object() => Ok(path),
-        Ok(_) => refuse("it has to be a JSON object: { … }".to_owned()),
-        Err(e) => refuse(format!("it is no JSON, as line {}, column {} shows", e.line(), e.column())),
+        Ok(_) => refuse("expected a JSON object".to_owned()),
+        Err(e) => refuse(format!("invalid JSON at line {}, column {}", e.line(), e.column())),
     }
 }
 
-/// Checks that a socket can be made.
+/// Checks that a Unix socket can be created at `path`.
 fn socket(path: PathBuf) -> Result<PathBuf, ClusterError> {
     let refuse = |why: &str| Err(ClusterError::Refused(format!("vsock {}: {why}", path.display())));
     match path.symlink_metadata() {
-        Ok(about) if !about.file_type().is_socket() => refuse("it is there, and no socket"),
-        Err(_) if !path.parent().is_some_and(Path::is_dir) => refuse("its folder does not exist"),
+        Ok(about) if !about.file_type().is_socket() => refuse("path exists and is not a socket"),
+        Err(_) if !path.parent().is_some_and(Path::is_dir) => refuse("parent directory does not exist"),
         _ => Ok(path),
     }
 }
@@ -86,7 +86,7 @@ mod tests {
             metadata(path.clone()).map_err(|e| e.to_string())
         };
         assert_eq!(checked(r#"{"a": {"b": [1]}}"#), Ok(path.clone()));
-        assert!(checked("[1]").unwrap_err().ends_with("it has to be a JSON object: { … }"));
+        assert!(checked("[1]").unwrap_err().ends_with("expected a JSON object"));
         let why = checked("{\n\"password\": geheim}").unwrap_err();
         assert!(why.contains("line 2") && !why.contains("geheim"), "{why}");
         assert!(checked(&" ".repeat((1 << 20) + 1)).unwrap_err().contains("larger than 1MiB"));

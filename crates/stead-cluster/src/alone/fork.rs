@@ -1,6 +1,6 @@
-//! Machines made after the model of another one, with what it has on its disk.
+//! Clones a machine, including its root disk.
 //!
-//! Owns the copy. How a machine goes on from a saved start, which makes its forks quick, is the backend's.
+//! Restoring from a boot snapshot, which makes forks start quickly, is left to the backend.
 
 use super::{
     KEPT,
@@ -19,18 +19,21 @@ use stead_machine::{backend, host::HostFacts};
 use stead_model::{NodeName, machine::NicKind};
 
 impl Detached {
-    /// Makes another machine like this one, without starting it. It has its own copy of the disk that keeps the changes of its image; this
-    /// one is held still meanwhile if it runs. No port of the host leads to it: one can lead to one machine only.
+    /// Creates a copy of this machine without starting it.
+    ///
+    /// The fork gets its own copy of the root disk; a running source is paused during the copy. Published ports are not
+    /// inherited, because a host port can be forwarded to only one machine.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] when the two would have to share what they cannot, or the name is taken.
+    /// Fails if the name is taken, or if the two machines would share a writable disk or a tap device.
     pub fn fork(&self, host: &Host, facts: &HostFacts, name: &NodeName) -> Result<Self, ClusterError> {
         let mut request = self.request()?;
         let spec = self.spec()?;
         check(self.name(), &request)?;
         if spec.as_ref().is_some_and(|spec| !spec.backend.has_kernel()) && self.summary()?.pid.is_some() {
             return Err(ClusterError::Refused(format!(
-                "machine {0} writes to its disk: only one with a kernel of its own can be held still; `stead machine stop {0}` first",
+                "cannot fork machine {0} while it is running: only VMs can be paused to copy their disk; \
+                 run `stead machine stop {0}` first",
                 self.name()
             )));
         }
@@ -48,7 +51,7 @@ impl Detached {
             if let Some(address) = &mut nic.address {
                 *address = next_free(*address, &taken).ok_or_else(|| {
                     ClusterError::Refused(format!(
-                        "machine {} cannot be forked: no address after {address} is free",
+                        "cannot fork machine {}: no free IP address after {address}",
                         self.name()
                     ))
                 })?;
@@ -75,30 +78,30 @@ impl Detached {
         let running = summary.pid.and_then(Pid::from_raw);
         if running.is_none() && summary.supervisor.is_some() {
             return Err(ClusterError::Refused(format!(
-                "machine {} is just starting or stopping: fork it in a moment",
+                "machine {} is starting or stopping; try the fork again in a moment",
                 self.name()
             )));
         }
-        let _still = running.map(Still::hold).transpose().map_err(ClusterError::file("hold still", from))?;
+        let _still = running.map(Still::hold).transpose().map_err(ClusterError::file("pause the machine to copy", from))?;
         stead_files::copy_sparse(from, to).map_err(ClusterError::file("copy", from))
     }
 }
 
-/// The first address after this one in its network that no machine has.
+/// Returns the first unused address after `address` in the same subnet.
 fn next_free(address: Ipv4Net, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
     let mut later = address.hosts().skip_while(|host| *host <= address.addr());
     let free = later.find(|host| taken.iter().all(|other| other.addr() != *host))?;
     Ipv4Net::new(free, address.prefix_len()).ok()
 }
 
-/// Whether there can be another one.
+/// Fails if the machine has resources that cannot be shared with a fork.
 fn check(name: &NodeName, request: &Request) -> Result<(), ClusterError> {
-    let refuse = |why: String| Err(ClusterError::Refused(format!("machine {name} cannot be forked: {why}")));
+    let refuse = |why: String| Err(ClusterError::Refused(format!("cannot fork machine {name}: {why}")));
     if request.attended {
-        return refuse("it is there for one program, and ends with it".to_owned());
+        return refuse("it is a temporary machine that runs a single command".to_owned());
     }
     if let Some(disk) = request.file.disks.iter().find(|disk| !disk.read_only) {
-        return refuse(format!("both would write to {}", disk.path.display()));
+        return refuse(format!("both machines would write to {}", disk.path.display()));
     }
     match request
         .file
@@ -106,12 +109,12 @@ fn check(name: &NodeName, request: &Request) -> Result<(), ClusterError> {
         .iter()
         .find_map(|nic| if let NicKind::Tap(tap) = &nic.kind { Some(tap) } else { None })
     {
-        Some(tap) => refuse(format!("only one machine can have the tap {tap}")),
+        Some(tap) => refuse(format!("tap device {tap} cannot be shared")),
         None => Ok(()),
     }
 }
 
-/// Holds a process still for as long as this lives. Should this process be killed meanwhile, a child lets the other one go on.
+/// Pauses a process until dropped. A watchdog child resumes the process if this one is killed first.
 struct Still {
     pid: Pid,
     guard: Child,
@@ -119,12 +122,12 @@ struct Still {
 
 impl Still {
     fn hold(pid: Pid) -> io::Result<Self> {
-        // Its input ends with this process, however that ends.
+        // The watchdog's stdin closes when this process exits for any reason.
         let script = "read -r _; kill -CONT \"$0\"";
         let mut guard = Command::new("sh");
         guard.args(["-c", script, &pid.as_raw_nonzero().to_string()]);
         guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        // Ctrl-C, and the end of the terminal, end this process and not the child.
+        // Use a separate process group, so that Ctrl-C or a terminal hangup does not kill the watchdog.
         guard.process_group(0);
         let still = Self { pid, guard: guard.spawn()? };
         kill_process(pid, Signal::STOP)?;
@@ -140,10 +143,10 @@ impl Drop for Still {
     }
 }
 
-/// The first names of the form `web-1` that no machine has.
+/// Returns the first `count` unused names of the form `SOURCE-1`, `SOURCE-2`, and so on.
 ///
 /// # Errors
-/// The name is too long for that.
+/// Fails if the suffix makes the name too long.
 pub fn names(host: &Host, of: &NodeName, count: usize) -> Result<Vec<NodeName>, ClusterError> {
     let taken = |name: &NodeName| Detached::find(host, name).is_ok();
     let all =

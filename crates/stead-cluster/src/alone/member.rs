@@ -1,4 +1,5 @@
-//! What makes a single machine a member of an engine's cluster that others of its members are not made by: those of pods.
+//! Configures a standalone machine as a member of an engine cluster whose members are started independently, as in
+//! pods.
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -10,28 +11,27 @@ use stead_model::{
     recipe::SystemSpec,
 };
 
-/// A machine's part in a cluster. Has the keys of its agent: kept private.
+/// A machine's cluster membership. Contains private keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
-    /// The cluster's name.
     pub cluster: ClusterName,
-    /// What its agent proves itself with. Others of its cluster reach it at the agent's port on all addresses.
+    /// The agent's server certificate. The agent listens on all addresses, so that other members can connect.
     pub agent: Identity,
-    /// What this host proves itself with to the agent.
+    /// The client certificate that this host presents to the agent.
     pub client: Identity,
-    /// Its part in the engine. The engine's bridge is made of the machine's last interface.
+    /// The engine configuration. The machine's last NIC becomes the port of the engine's bridge.
     pub engine: EngineSpec,
-    /// Its addresses on that bridge, with their prefixes.
+    /// The machine's addresses on the engine's bridge.
     pub addresses: Vec<IpNet>,
-    /// Added to its image's own services and parameters.
+    /// Services and sysctls added to the image's own.
     pub system: SystemSpec,
-    /// Serials of its disks, in their order, by which the image's rules find them.
+    /// Serials for the machine's disks, in order. The image's disk rules match on them.
     pub disks: Vec<String>,
 }
 
 impl Member {
-    /// Gives a machine its part.
+    /// Applies the membership to the VM and its node spec.
     pub(super) fn join(&self, vm: &mut Vm, node: &mut NodeSpec) {
         let own = vm.drives.iter_mut().filter(|drive| drive.serial.starts_with(super::DISK));
         for (drive, serial) in own.zip(&self.disks) {
@@ -55,7 +55,7 @@ impl Member {
     }
 }
 
-/// Whether only this host gets in by it.
+/// Returns whether `nic` is the management NIC, which only the host can reach.
 fn is_way_in(nic: &Interface) -> bool {
     nic.addresses.iter().any(|address| address.addr() == stead_machine::vm::INSIDE.0)
 }

@@ -1,7 +1,6 @@
-//! A machine without a cluster: from the machine file to a virtual machine with nothing left to choose; [`detached`] are those
-//! that outlive the command.
+//! Standalone machines: resolves a machine file into a complete VM spec.
 //!
-//! Does not run it (`stead-machine`).
+//! [`detached`] manages machines that run in the background. Running the VM is left to `stead-machine`.
 
 pub mod container;
 pub mod detached;
@@ -39,124 +38,108 @@ use stead_model::{
 };
 use stead_os::locks;
 
-/// The least memory that a share of the host's comes to: a kernel and a few programs.
+/// Lower bound for memory given as a percentage of the host's: enough for a kernel and a few processes.
 const LEAST_MEMORY: Bytes = Bytes::mib(64);
-/// The least memory of an image with a kernel of its own: with less, that has no room for the initrd, and says nothing.
+/// Minimum memory for booting an image. With less, the initrd does not fit and the kernel fails silently.
 const LEAST_OF_IMAGE: Bytes = Bytes::mib(96);
-/// The least memory that may be asked for: with less, no kernel says anything.
+/// Minimum memory for any machine. With less, a kernel fails without printing anything.
 const LEAST_AMOUNT: Bytes = Bytes::mib(32);
-/// As many CPUs as QEMU's machine has room for.
+/// The CPU limit of QEMU's machine type.
 const MOST_CPUS: u32 = 255;
-/// The beginning of a kernel that tells what it is, bytes (`Documentation/arch/x86/boot.rst`).
+/// Number of bytes needed to recognize a kernel image (`Documentation/arch/x86/boot.rst`).
 const BOOT_HEADER: u64 = 0x206;
-/// Memory when none is asked for.
 const MEMORY: Bytes = Bytes::mib(512);
-/// The first bytes of a file in QEMU's own format.
 const QCOW2: &[u8] = b"QFI\xfb";
-/// Bytes up to the end of its incompatible features.
+/// Length of a qcow2 header up to and including `incompatible_features`.
 const QCOW2_HEADER: usize = 80;
-/// How the serials of disks begin that were given to a machine.
+/// Serial prefix of user-supplied disks.
 const DISK: &str = "disk";
-/// Serial of the drive that keeps an image's changes.
+/// Serial of the root disk, which holds the image's persistent writable layer.
 const KEPT: &str = "root";
 
-/// Of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Size {
-    /// Lines.
     pub rows: u16,
-    /// Characters a line.
     pub columns: u16,
 }
 
-/// The directory of a machine in the foreground: gone with this value.
+/// The state directory of a foreground machine. It is deleted on drop.
 #[derive(Debug)]
 pub struct Place(tempfile::TempDir);
 
 impl Place {
-    /// Makes one below `temporary`, for its owner only.
-    ///
-    /// # Errors
-    /// It cannot be made.
+    /// Creates a private directory under `temporary`.
     pub fn new(temporary: &Path) -> Result<Self, ClusterError> {
         let made = tempfile::Builder::new().prefix("stead-").tempdir_in(temporary);
-        Ok(Self(made.map_err(ClusterError::file("make a directory in", temporary))?))
+        Ok(Self(made.map_err(ClusterError::file("create a directory in", temporary))?))
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         self.0.path()
     }
 
-    /// A name for its machine that no other has.
-    ///
-    /// # Errors
-    /// The directory's name has nothing that a name may hold.
+    /// Derives a unique machine name from the directory name.
     pub fn name(&self) -> Result<NodeName, ClusterError> {
         let unique = self.path().to_string_lossy().rsplit('-').next().unwrap_or_default().to_lowercase();
         NodeName::new(format!("machine-{unique}")).map_err(|e| ClusterError::Refused(e.to_string()))
     }
 }
 
-/// What a machine is made from.
+/// The inputs for resolving a machine.
 #[derive(Debug, Clone, Copy)]
 pub struct Wanted<'a> {
-    /// What was asked for.
     pub file: &'a MachineFile,
-    /// What its paths are relative to.
+    /// The directory that relative paths in `file` are resolved against.
     pub base: &'a Path,
-    /// The machine's name.
     pub name: &'a NodeName,
-    /// Its directory to be. Not touched.
+    /// The machine's state directory. Resolving does not create or modify it.
     pub dir: &'a Path,
-    /// Its image; `None` for a kernel.
+    /// `None` if the machine boots a plain kernel.
     pub image: Option<&'a Digest>,
-    /// What runs on the console of an image.
+    /// Applies only to images.
     pub console: Console<'a>,
-    /// The way to its agent; without one it has none.
+    /// `None` disables the agent.
     pub door: Option<&'a Door>,
-    /// Its part in a cluster.
     pub member: Option<&'a Member>,
-    /// What its disks are called, by their paths, if that is not by their places in the file.
+    /// Disk serials by path. Disks that are not listed get a serial from their position in the file.
     pub serials: Option<&'a BTreeMap<PathBuf, String>>,
 }
 
-/// What runs on the serial console of an image.
+/// The process that runs on an image's serial console.
 #[derive(Debug, Clone, Copy)]
 pub enum Console<'a> {
-    /// A shell, on a terminal of this size.
+    /// A shell, with the terminal size if it is known.
     Shell(Option<Size>),
-    /// The machine's one program.
+    /// The machine's main program.
     Program(&'a Program),
-    /// Nothing but what the kernel and the node print.
+    /// Only kernel and init messages.
     Nothing,
 }
 
-/// The way to a machine's agent: a port of this host's loopback, and what the agent proves itself with.
+/// The loopback port that is forwarded to a machine's agent, and the agent's TLS configuration.
 #[derive(Debug)]
 pub struct Door {
     port: u16,
     agent: AgentSpec,
 }
 
-/// A machine that can be started.
+/// A machine with all defaults filled in, ready to start.
 #[derive(Debug)]
 pub struct Alone {
-    /// It, and who runs it.
     pub spec: VmSpec,
-    /// The `node.json` that it boots with, if a Stead image is in it.
+    /// The node spec. `None` unless the machine boots a Stead image.
     node: Option<NodeSpec>,
-    /// The size of the file that keeps its changes, if that has to be made.
+    /// The size for the root disk, if it has to be created.
     keep_size: Bytes,
-    /// The beginning of its image's digest, which such a file gets as its identifier.
+    /// The first 16 bytes of the image digest, used as the root disk's file system UUID.
     image: [u8; 16],
 }
 
 impl Alone {
-    /// Makes every choice that the file leaves open.
+    /// Fills in defaults and validates the machine.
     ///
     /// # Errors
-    /// [`ClusterError::Refused`] when there is no such machine here: a file is missing, or the image has no kernel.
+    /// Fails if a file is missing, a value is out of range, or the backend does not support the configuration.
     pub fn resolve(host: &Host, facts: &HostFacts, wanted: Wanted<'_>) -> Result<Self, ClusterError> {
         let Wanted { file, base, name, .. } = wanted;
         file.check().map_err(|(key, why)| ClusterError::Refused(format!("{key} {why}")))?;
@@ -192,9 +175,10 @@ impl Alone {
         };
         let boots_image = wanted.image.is_some() && backend.has_kernel();
         for (key, asked, least, most) in [
-            // So many on fewer processors wait for each other for ever.
+            // With many more vCPUs than host CPUs, the guest livelocks.
             ("cpus", u64::from(cpus), 1, u64::from(MOST_CPUS.min((4 * usable).max(8)))),
-            // A guest seldom touches all of its memory; one that is larger than that is a slip of the pen.
+            // Allow some overcommit, since guests rarely touch all their memory. More than twice the host's is probably
+            // a typo.
             (
                 "memory",
                 memory.0,
@@ -210,10 +194,10 @@ impl Alone {
         }
         let mut drives = boot.drives;
         for new in disks {
-            // Two devices that write to one file destroy what is on it.
+            // Writing to one file through two devices would corrupt it.
             let same = |other: &&Drive| other.path.canonicalize().ok() == new.path.canonicalize().ok();
             if drives.iter().filter(same).any(|other| !(other.read_only && new.read_only)) {
-                return Err(ClusterError::Refused(format!("disk {} is there twice", new.path.display())));
+                return Err(ClusterError::Refused(format!("disk {} is specified more than once", new.path.display())));
             }
             drives.push(new);
         }
@@ -241,8 +225,8 @@ impl Alone {
             member.join(&mut vm, node);
         }
         backend::complete(backend, &mut vm);
-        // What it cannot do, the backend says now, and not when the machine is to boot.
-        backend::script(backend, &vm).map_err(|e| refused(name, "make", e))?;
+        // Report unsupported options now rather than at boot.
+        backend::script(backend, &vm).map_err(|e| refused(name, "create", e))?;
         Ok(Self {
             spec: VmSpec { backend, vm },
             node,
@@ -251,64 +235,54 @@ impl Alone {
         })
     }
 
-    /// Whether a file may take the console's text.
-    ///
-    /// # Errors
-    /// It is one of the machine's drives.
+    /// Fails if the console log would overwrite one of the machine's disks.
     pub fn check_log(&self, log: &Path) -> Result<(), ClusterError> {
         let real = |path: &Path| path.canonicalize().ok();
         match self.spec.vm.drives.iter().any(|drive| real(log).is_some() && real(&drive.path) == real(log)) {
-            true => Err(ClusterError::Refused(format!("{} is a disk of the machine", log.display()))),
+            true => Err(ClusterError::Refused(format!("cannot write the console log to {}: it is a disk of the machine", log.display()))),
             false => Ok(()),
         }
     }
 
-    /// Whether this host can run it.
-    ///
-    /// # Errors
-    /// It needs KVM, which does not work here, or its backend lacks something else.
+    /// Fails if the host lacks KVM or another requirement of the backend.
     pub fn check(&self, facts: &HostFacts) -> Result<(), ClusterError> {
         if self.spec.vm.accelerator.is_none() {
             let missing = backend::obstacles(self.spec.backend, facts);
             if !missing.is_empty() {
-                let why = format!("backend {} does not work here: {}", self.spec.backend, missing.join(", "));
+                let why = format!("backend {} is not available on this host: {}", self.spec.backend, missing.join(", "));
                 return Err(ClusterError::Refused(why));
             }
         }
         if self.spec.vm.accelerator == Some(Accelerator::Kvm) && !facts.kvm_works() {
             return Err(ClusterError::Refused(format!(
-                "backend {} needs KVM, which does not work here: `stead doctor` says why, and `--backend qemu` emulates",
+                "backend {} needs KVM, which is not available on this host; run `stead doctor` for \
+                 details, or use `--backend qemu` for emulation",
                 self.spec.backend
             )));
         }
         Ok(())
     }
 
-    /// Whether the file that keeps its changes was begun with another image, or another build of the same.
+    /// Returns whether the root disk was created for a different image, or a different build of this image.
     pub fn keeps_others(&self) -> bool {
         let mut kept = self.spec.vm.drives.iter().filter(|drive| drive.serial == KEPT);
         kept.any(|drive| disks::filesystem_id(&drive.path).is_some_and(|id| id != self.image))
     }
 
-    /// The file that keeps its changes.
     pub(crate) fn kept(&self) -> Option<&Path> {
         self.spec.vm.drives.iter().find(|drive| drive.serial == KEPT).map(|drive| drive.path.as_path())
     }
 
-    /// Whether it has an agent.
     pub fn has_agent(&self) -> bool {
         self.node.as_ref().is_some_and(|node| node.agent.is_some())
     }
 
-    /// Writes what the machine boots with into its directory, which must exist, and makes the file that keeps its changes.
-    ///
-    /// # Errors
-    /// It cannot be written.
+    /// Writes the node spec and creates the root disk if it is missing. The machine's directory must exist.
     pub fn write(&self) -> Result<(), ClusterError> {
         if let (Some(spec), Some(files)) = (&self.node, &self.spec.vm.node) {
             files::private_dir(&files.dir)?;
             let path = files.dir.join("node.json");
-            // It is made anew at each start.
+            // No fsync needed: the file is rewritten at each start.
             let written = stead_files::write_json(&path, spec, Durability::Volatile);
             written.map_err(ClusterError::file("write", &path))?;
         }
@@ -318,14 +292,14 @@ impl Alone {
                 .map_err(|e| ClusterError::Refused(crate::error::chain(&e)))?;
             if let Some(owner) = self.spec.vm.extras.jail.filter(|_| is_new) {
                 chown(&kept.path, Some(owner.uid), Some(owner.gid))
-                    .map_err(ClusterError::file("give away", &kept.path))?;
+                    .map_err(ClusterError::file("change the owner of", &kept.path))?;
             }
         }
         Ok(())
     }
 }
 
-/// What a backend said, whose fault it may be.
+/// Converts a backend error, preserving whether it was caused by bad input.
 fn refused(name: &NodeName, action: &'static str, why: MachineError) -> ClusterError {
     match why.is_bad_input() {
         true => ClusterError::Refused(crate::error::chain(&why)),
@@ -333,21 +307,21 @@ fn refused(name: &NodeName, action: &'static str, why: MachineError) -> ClusterE
     }
 }
 
-/// The backend: one that gives a machine a kernel of its own, unless another is asked for.
+/// Resolves `auto` to the first VM backend.
 fn choose(choice: BackendChoice) -> Result<Backend, ClusterError> {
     match choice {
         BackendChoice::Fixed(backend) => Ok(backend),
         BackendChoice::Auto => {
             backend::ALL.iter().copied().find(|backend| backend.has_kernel()).ok_or_else(|| {
                 ClusterError::Refused(
-                    "there is no backend for machines with a kernel of their own".to_owned(),
+                    "no VM backend is available".to_owned(),
                 )
             })
         }
     }
 }
 
-/// What a machine boots.
+/// The kernel, initrd and root drives of a machine.
 struct Boot {
     kernel: Option<PathBuf>,
     initrd: Option<PathBuf>,
@@ -362,7 +336,7 @@ fn of_kernel(file: &MachineFile, base: &Path) -> Result<Boot, ClusterError> {
         let opened = File::open(path).and_then(|f| f.metadata());
         match opened {
             Ok(about) if about.is_file() => Ok(path.to_owned()),
-            Ok(_) => Err(ClusterError::Refused(format!("{what} {} is no file", path.display()))),
+            Ok(_) => Err(ClusterError::Refused(format!("{what} {} is not a regular file", path.display()))),
             Err(e) => Err(ClusterError::Refused(format!("cannot read {what} {}: {e}", path.display()))),
         }
     };
@@ -371,14 +345,14 @@ fn of_kernel(file: &MachineFile, base: &Path) -> Result<Boot, ClusterError> {
     let read = File::open(&kernel).and_then(|kernel| kernel.take(BOOT_HEADER).read_to_end(&mut first));
     if read.is_ok() && !first.starts_with(b"\x7fELF") && first.get(0x202..0x206) != Some(b"HdrS") {
         return Err(ClusterError::Refused(format!(
-            "{} is no kernel: neither vmlinux nor bzImage",
+            "{} is not a kernel: expected a vmlinux or bzImage file",
             kernel.display()
         )));
     }
     let mut arguments = file.cmdline.clone().unwrap_or_default();
     let names_root = arguments.split_whitespace().any(|word| word.starts_with("root="));
     if let Some(root) = file.disks.first().filter(|_| file.initrd.is_none() && !names_root) {
-        // What comes later counts: the user's own arguments stay last.
+        // The last argument wins, so the user's arguments go last.
         let mode = if root.read_only { "ro" } else { "rw" };
         arguments = format!("root=/dev/vda {mode} {arguments}").trim_end().to_owned();
     }
@@ -402,12 +376,12 @@ fn of_image(
     let store = container::store(host, image)?;
     let manifest = store.manifest_of(image)?;
     let boot = manifest.boot.as_ref().ok_or_else(|| {
-        ClusterError::Refused(format!("image {} has no node, and cannot be booted", manifest.name))
+        ClusterError::Refused(format!("image {} is not bootable: it does not contain stead-node", manifest.name))
     })?;
     let kernel = boot.vmlinux.as_ref().zip(boot.initrd.as_ref()).filter(|_| backend.has_kernel());
     if backend.has_kernel() && kernel.is_none() {
         return Err(ClusterError::Refused(format!(
-            "image {} has no kernel: add one to its recipe (`kernel:`)",
+            "image {} has no kernel; add `kernel:` to its recipe",
             manifest.name
         )));
     }
@@ -426,7 +400,7 @@ fn of_image(
         let path = &wanted.base.join(path);
         if !disks::may_keep(path, DATA_LABEL) {
             return Err(ClusterError::Refused(format!(
-                "{} is there, and not a file that keeps a machine's changes: name one that is not",
+                "{} already exists and is not a Stead root disk; choose another path",
                 path.display()
             )));
         }
@@ -448,11 +422,11 @@ fn of_image(
     })
 }
 
-/// What a node boots with that is alone: addresses, and a shell on its console.
+/// Builds the node spec of a standalone machine: its network configuration and console service.
 fn node_spec(wanted: Wanted<'_>, backend: Backend, nics: &[Nic]) -> Result<NodeSpec, ClusterError> {
     let mut network = NetworkSpec::default();
     let has_way_in = nics.iter().any(|nic| matches!(nic.link, Link::In(_)));
-    // On the host's kernel its supervisor gets into it by itself.
+    // Without a VM, the supervisor connects directly and the guest has no management NIC.
     let is_there = |nic: &&Nic| backend.has_kernel() || !matches!(nic.link, Link::In(_));
     for (at, nic) in nics.iter().filter(is_there).enumerate() {
         let mut interface = Interface {
@@ -465,10 +439,10 @@ fn node_spec(wanted: Wanted<'_>, backend: Backend, nics: &[Nic]) -> Result<NodeS
             interface.dhcp = false;
             interface.addresses.push(address.into());
         }
-        // What is known is not asked for.
+        // Skip DHCP where the address is known in advance.
         let is_known = match &nic.link {
             Link::User { .. } => true,
-            // Laid out as passt's network is.
+            // This tap uses the same subnet layout as passt.
             Link::Tap(tap) => tap == kernel_net::WAY,
             _ => false,
         };
@@ -501,7 +475,7 @@ fn node_spec(wanted: Wanted<'_>, backend: Backend, nics: &[Nic]) -> Result<NodeS
     })
 }
 
-/// The service on the serial console.
+/// Returns the service that runs on the serial console, if any.
 fn console(console: Console<'_>, backend: Backend) -> Option<Service> {
     let service = Service {
         name: "console".to_owned(),
@@ -518,7 +492,7 @@ fn console(console: Console<'_>, backend: Backend) -> Option<Service> {
     };
     let terminal = match console {
         Console::Nothing => return None,
-        // It has no serial line.
+        // Only VMs have a serial port.
         Console::Shell(_) if !backend.has_kernel() => return None,
         Console::Program(program) => {
             return Some(Service {
@@ -532,7 +506,7 @@ fn console(console: Console<'_>, backend: Backend) -> Option<Service> {
         }
         Console::Shell(terminal) => terminal,
     };
-    // A serial line does not tell how large the terminal at its other end is.
+    // A serial line does not carry the terminal size.
     let size = terminal.map_or(String::new(), |Size { rows, columns }| {
         format!("stty rows {rows} cols {columns} </dev/ttyS0; ")
     });
@@ -546,12 +520,12 @@ fn console(console: Console<'_>, backend: Backend) -> Option<Service> {
     })
 }
 
-/// The bytes of a disk's file that QEMU locks when it writes to it, and when nobody else may (RAW_LOCK_PERM_BASE and RAW_LOCK_SHARED_BASE
-/// of its block/file-posix.c, with BLK_PERM_WRITE).
+/// Byte offsets that QEMU locks in a disk image when it writes to the image, and when it denies writes to others
+/// (RAW_LOCK_PERM_BASE and RAW_LOCK_SHARED_BASE plus BLK_PERM_WRITE, in block/file-posix.c).
 const QEMU_WRITES: i64 = 101;
 const QEMU_ALONE: i64 = 201;
 
-/// The serial of the disk that stands there in a machine file.
+/// Returns the default serial of the disk at position `at` in a machine file.
 fn disk_serial(at: usize) -> String {
     format!("{DISK}{at}")
 }
@@ -559,39 +533,42 @@ fn disk_serial(at: usize) -> String {
 fn disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive, ClusterError> {
     let path = base.join(&word.path);
     let refuse = |why: String| ClusterError::Refused(format!("disk {}: {why}", path.display()));
-    // Opened as the machine will open it: a file that may not be written is found now.
+    // Open with the mode that the machine will use, to report permission errors early.
     let mut open = File::options()
         .read(true)
         .write(!word.read_only)
         .open(&path)
-        .map_err(|e| refuse(format!("cannot open it: {e}")))?;
+        .map_err(|e| refuse(format!("cannot open file: {e}")))?;
     let kind = open.metadata().map_err(|e| refuse(e.to_string()))?.file_type();
     if !kind.is_file() && !kind.is_block_device() {
-        return Err(refuse("it is neither a file nor a block device".to_owned()));
+        return Err(refuse("not a regular file or block device".to_owned()));
     }
     if kind.is_block_device() && !word.read_only {
-        disks::check_unused(&path).map_err(|e| refuse(format!("this host uses it: {e}")))?;
+        disks::check_unused(&path).map_err(|e| refuse(format!("in use on this host: {e}")))?;
     }
     if kind.is_file() && !word.read_only {
         check_loops(&path)?;
     }
-    // Of a file of /proc the metadata tells no size, and of a device neither.
+    // Seek to get the size, because the metadata of block devices and /proc files does not include it.
     if open.seek(SeekFrom::End(0)).is_ok_and(|size| size == 0) {
-        return Err(refuse("it is empty: `truncate --size 10G` gives it a size".to_owned()));
+        return Err(refuse("file is empty; set its size first, for example with `truncate --size 10G`".to_owned()));
     }
-    open.rewind().map_err(|e| refuse(format!("cannot read it: {e}")))?;
+    open.rewind().map_err(|e| refuse(format!("cannot read file: {e}")))?;
     let mut first = [0; QCOW2_HEADER];
     let looks_like_qcow2 = open.read_exact(&mut first).is_ok() && first.starts_with(QCOW2);
     let named_qcow2 = path.extension().is_some_and(|ending| ending == "qcow2");
     if looks_like_qcow2 != named_qcow2 && kind.is_file() {
-        // A guest can write such a beginning to its raw disk, and with it name any file of the host.
+        // Never detect the format from the contents: a guest could write a qcow2 header to its raw disk and use it to
+        // read any host file.
         return Err(refuse(match looks_like_qcow2 {
-            true => "it begins as a qcow2 image does, and a guest can write that; if you made it as one, let its name end in .qcow2".to_owned(),
-            false => "its name ends in .qcow2, and it is none".to_owned(),
+            true => "the file has a qcow2 header, which a guest can forge; if you created it as a qcow2 image, \
+             rename it to end in .qcow2".to_owned(),
+            false => "the file is named .qcow2 but is not a qcow2 image".to_owned(),
         }));
     }
     if named_qcow2 && kind.is_file() && names_others(&first) && !word.has_backing {
-        let why = "it names another file, which the machine would read and perhaps write: where you trust it, say `:backing` after its name";
+        let why = "the image refers to a backing or data file that the machine could read or write; if you trust it, \
+         append `:backing` to the path";
         return Err(refuse(why.to_owned()));
     }
     Ok(Drive {
@@ -606,23 +583,23 @@ fn disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive, ClusterError> 
     })
 }
 
-/// Refuses a disk that another machine has, or a program of QEMU's.
+/// Fails if another machine or a QEMU tool has locked the disk.
 fn check_free(drive: &Drive) -> Result<(), ClusterError> {
     let is_taken =
         |byte| File::open(&drive.path).and_then(|file| locks::is_locked(&file, byte)).unwrap_or(false);
     if is_taken(QEMU_WRITES) || !drive.read_only && is_taken(QEMU_ALONE) {
         let why =
-            format!("disk {}: another machine uses it, or a program such as qemu-img", drive.path.display());
+            format!("disk {}: in use by another machine or by a tool such as qemu-img", drive.path.display());
         return Err(ClusterError::Refused(why));
     }
     Ok(())
 }
 
-/// Refuses a file that this host, or a machine on its kernel, writes to by a loop device.
+/// Fails if the file is attached to a loop device, by the host or by a namespace machine.
 fn check_loops(path: &Path) -> Result<(), ClusterError> {
     match disks::loop_device_of(path) {
         Some(device) => Err(ClusterError::Refused(format!(
-            "disk {}: this host uses it, or another machine, by {}",
+            "disk {}: in use by this host or another machine through {}",
             path.display(),
             device.display()
         ))),
@@ -630,15 +607,16 @@ fn check_loops(path: &Path) -> Result<(), ClusterError> {
     }
 }
 
-/// Whether a qcow2 file has another one below it, or its data in one (docs/interop/qcow2.rst of QEMU).
+/// Returns whether a qcow2 image has a backing file or an external data file (docs/interop/qcow2.rst in QEMU).
 fn names_others(header: &[u8; QCOW2_HEADER]) -> bool {
     let has_features = header[7] > 2;
     let has_data_file = has_features && header[79] & 4 != 0;
     header[8..16] != [0; 8] || has_data_file
 }
 
-/// The interface by which this host gets into an image, whatever the image's own networks are: to its agent, and to published ports
-/// whose connections passt would end.
+/// Returns the management NIC, which lets the host reach the guest regardless of its other networks.
+///
+/// It carries the agent port, and any published ports whose connections passt would drop.
 fn way_in(backend: Backend, nics: &mut [Nic], station: &str, wanted: Wanted<'_>) -> Option<Nic> {
     if wanted.image.is_none() || !backend::has_way_in(backend) {
         return None;
@@ -648,7 +626,7 @@ fn way_in(backend: Backend, nics: &mut [Nic], station: &str, wanted: Wanted<'_>)
         PublishWord { listen, port: AGENT_PORT, udp: false }
     });
     let mut ports = Vec::from_iter(to_agent);
-    // The machine answers to other hosts by its own way out only.
+    // Only loopback ports can move: replies to other hosts leave through the default route.
     let ends = |port: &PublishWord| !port.udp && port.listen.is_ipv4() && port.listen.ip().is_loopback();
     for nic in nics.iter_mut() {
         if let Link::User { publish } = &mut nic.link
@@ -663,7 +641,8 @@ fn way_in(backend: Backend, nics: &mut [Nic], station: &str, wanted: Wanted<'_>)
     (!ports.is_empty()).then(|| Nic::new(mac, Link::In(ports)))
 }
 
-/// What the hardware addresses of a machine follow from: others of its name, on other hosts or of other users, may be on the same network.
+/// Returns the seed for a machine's MAC addresses. It includes the host ID and state directory, because machines with
+/// the same name from other hosts or users may share the network.
 fn station(machines: &Path, name: &NodeName) -> String {
     let host = fs::read_to_string("/etc/machine-id").unwrap_or_default();
     format!("{}{}/{name}", host.trim(), machines.display())
@@ -682,7 +661,7 @@ fn nic(at: usize, word: NicWord, station: &str, wanted: Wanted<'_>) -> Result<Ni
     })
 }
 
-/// What an interface is plugged into.
+/// Resolves the host side of a NIC, and checks that it exists.
 fn link(kind: &NicKind, base: &Path, publish: &[PublishWord]) -> Result<Link, ClusterError> {
     let refuse = |why: String| Err(ClusterError::Refused(why));
     Ok(match kind {
@@ -691,17 +670,18 @@ fn link(kind: &NicKind, base: &Path, publish: &[PublishWord]) -> Result<Link, Cl
             let socket = base.join(socket);
             if !socket.metadata().is_ok_and(|about| about.file_type().is_socket()) {
                 return refuse(format!(
-                    "no switch runs at {0}; `stead switch run {0}` starts one",
+                    "no switch is running at {0}; start one with `stead switch run {0}`",
                     socket.display()
                 ));
             }
             Link::Socket(socket)
         }
         NicKind::Tap(tap) => {
-            // Opening one that does not exist would make it, connected to nothing.
+            // Opening a tap that does not exist would create an unconnected one.
             if !Path::new("/sys/class/net").join(tap).join("tun_flags").exists() {
                 return refuse(format!(
-                    "this host has no tap {tap}; `ip tuntap add {tap} mode tap user $USER` makes one, or use the interface `user`"
+                    "tap device {tap} not found; create it with `ip tuntap add {tap} mode tap user $USER`, \
+                     or use the `user` NIC"
                 ));
             }
             Link::Tap(tap.clone())

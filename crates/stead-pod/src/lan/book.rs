@@ -1,4 +1,4 @@
-//! What a pod knows of its peers: who answers where, and who has a tunnel. Opens nothing and waits for nothing.
+//! Tracks which peer is at which address and which peers have a tunnel. This module does no I/O.
 
 use super::greeting::Run;
 use std::{
@@ -7,36 +7,35 @@ use std::{
 };
 use stead_model::NodeName;
 
-/// Refusals that are remembered. Strangers may come from anywhere.
+/// Bounds the memory used for rejections, since any address can connect.
 const MAX_REFUSALS: usize = 1024;
 
 /// A pod at the other end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its name, by its certificate.
+    /// The name in the peer's certificate.
     pub name: NodeName,
-    /// Which of its runs it is. Another pod of the same name has another one.
+    /// Distinguishes processes that use the same pod name.
     pub run: Run,
-    /// The other end of the connection.
     pub address: SocketAddr,
 }
 
-/// What a pod answers to another that could have a tunnel with it.
+/// A pod's decision on a proposed tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// Frames may follow.
+    /// The tunnel is accepted, and frames may follow.
     Welcome,
-    /// They are the same pod.
+    /// The pod connected to itself.
     Itself,
-    /// It is the other one's part to dial.
+    /// The connection goes in the wrong direction: the pod with the lower name dials.
     OtherDials,
-    /// They have a tunnel.
+    /// The two pods already have a tunnel.
     Known,
-    /// They are two pods with one name.
+    /// The peer has the same name as this pod.
     Namesake,
-    /// There is a tunnel with another pod of that name.
+    /// A different process with the peer's name already has a tunnel.
     Taken,
-    /// That pod's addresses have left the set.
+    /// The peer's addresses were removed from the peer set.
     Unlisted,
 }
 
@@ -45,21 +44,21 @@ pub struct Book {
     name: NodeName,
     run: Run,
     tunnels: BTreeMap<NodeName, (Run, SocketAddr)>,
-    /// Who answered at an address when it was last dialled. Of a peer that has left the set, the last addresses stay.
+    /// The peer that last answered at each address. Entries are kept after a peer leaves the peer set.
     places: BTreeMap<SocketAddr, NodeName>,
-    /// The last reason against a tunnel, by the place of the other pod.
+    /// The most recent rejection reason for each address.
     refusals: BTreeMap<SocketAddr, String>,
 }
 
 impl Book {
-    /// That of a pod without peers.
     pub fn new(name: NodeName, run: Run) -> Self {
         let (tunnels, places, refusals) = Default::default();
         Self { name, run, tunnels, places, refusals }
     }
 
-    /// Whether there may be a tunnel with a peer, which this pod has dialled or not, while these addresses are in the set. If the
-    /// peer is welcome, the tunnel is noted.
+    /// Decides whether to accept a tunnel with `peer`, and registers the tunnel if so.
+    ///
+    /// `has_dialled` is true if this pod opened the connection. `set` is the current peer set.
     pub fn claim(&mut self, peer: &Peer, has_dialled: bool, set: &BTreeSet<SocketAddr>) -> Answer {
         if peer.run == self.run {
             return Answer::Itself;
@@ -71,7 +70,7 @@ impl Book {
             return Answer::OtherDials;
         }
         if self.has_left(&peer.name, set) {
-            // It may be back at a new address, and the first to dial.
+            // The peer may have returned at a new address and dialled first.
             let ip = peer.address.ip().to_canonical();
             let Some(place) = set.iter().find(|place| place.ip().to_canonical() == ip) else {
                 return Answer::Unlisted;
@@ -88,34 +87,34 @@ impl Book {
         }
     }
 
-    /// A tunnel has ended.
+    /// Unregisters a closed tunnel.
     pub fn release(&mut self, name: &NodeName) {
         self.tunnels.remove(name);
     }
 
-    /// Whether there is a tunnel with any pod of this name.
     pub fn has_tunnel(&self, name: &NodeName) -> bool {
         self.tunnels.contains_key(name)
     }
 
-    /// The other end of the tunnel with a pod of this name.
+    /// Returns the remote address of the tunnel to `name`.
     pub fn tunnel_address(&self, name: &NodeName) -> Option<SocketAddr> {
         self.tunnels.get(name).map(|(_, address)| *address)
     }
 
-    /// A peer has answered at an address, while these are in the set.
+    /// Records that `name` answered at `address`, and forgets its addresses that are no longer in `set`.
     pub fn answered(&mut self, address: SocketAddr, name: &NodeName, set: &BTreeSet<SocketAddr>) {
         self.places.retain(|place, at| at != name || set.contains(place));
         self.places.insert(address, name.clone());
     }
 
-    /// Whether a peer has been in the set and is not any more. One that has never been there may be known to others first.
+    /// Returns whether a peer was removed from the peer set. A peer that was never in it has not left: other pods may
+    /// have discovered it first.
     pub fn has_left(&self, name: &NodeName, set: &BTreeSet<SocketAddr>) -> bool {
         let mut places = self.places.iter().filter(|(_, at)| *at == name).peekable();
         places.peek().is_some() && !places.any(|(place, _)| set.contains(place))
     }
 
-    /// Whether the last attempt at a place has not failed for the same reason.
+    /// Records a rejection, and returns whether its reason differs from the last one for that address.
     pub fn is_news(&mut self, place: SocketAddr, why: String) -> bool {
         if self.refusals.len() >= MAX_REFUSALS {
             self.refusals.clear();
@@ -123,7 +122,7 @@ impl Book {
         self.refusals.insert(place, why.clone()) != Some(why)
     }
 
-    /// A tunnel with the pod at an address has begun.
+    /// Clears the recorded rejections for `address` once a tunnel is established.
     pub fn forget_refusals(&mut self, address: SocketAddr) {
         self.refusals.remove(&address);
         self.refusals.remove(&SocketAddr::new(address.ip(), 0));
@@ -160,7 +159,7 @@ mod tests {
         }
         book.release(&name("n3"));
         assert_eq!(book.claim(&peer("n3", 4), true, &set), Answer::Welcome);
-        // It comes back at an address that is not in the set yet.
+        // The peer returns at an address that is not in the set yet.
         book.release(&name("n1"));
         book.answered(at(2), &name("n1"), &set);
         let elsewhere = BTreeSet::from([SocketAddr::from(([10, 0, 0, 9], 1))]);
@@ -173,12 +172,12 @@ mod tests {
     fn a_peer_has_left_when_none_of_its_addresses_is_in_the_set() {
         let mut book = Book::new(name("n2"), [2; 16]);
         let set = |ports: &[u16]| ports.iter().copied().map(at).collect::<BTreeSet<_>>();
-        assert!(!book.has_left(&name("n1"), &set(&[])), "it was never there");
+        assert!(!book.has_left(&name("n1"), &set(&[])), "a peer that was never in the set has not left");
         book.answered(at(1), &name("n1"), &set(&[1, 2]));
         book.answered(at(2), &name("n1"), &set(&[1, 2]));
         assert!(!book.has_left(&name("n1"), &set(&[2])));
         assert!(book.has_left(&name("n1"), &set(&[3])));
-        // It comes back elsewhere, and another pod gets its old address.
+        // The peer returns at a new address, and another pod takes its old one.
         book.answered(at(3), &name("n1"), &set(&[2, 3]));
         book.answered(at(2), &name("n3"), &set(&[2, 3]));
         assert!(!book.has_left(&name("n1"), &set(&[2, 3])));

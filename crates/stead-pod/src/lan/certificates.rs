@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection: TLS with certificates of the cluster's CA on both sides.
+//! Mutual TLS between pods, with certificates issued by the cluster CA.
 
 use super::LanError;
 use rustls::{
@@ -16,12 +16,12 @@ use stead_model::NodeName;
 use tokio::{io::BufReader, net::TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-/// The protocol after the handshake, with its version.
+/// The ALPN identifier of the tunnel protocol.
 const PROTOCOL: &[u8] = b"stead-lan/1";
-/// Bytes that one system call reads or writes. rustls by itself reads 4 KiB at a time, and writes 64.
+/// Bytes per read or write system call. By default rustls reads 4 KiB and writes 64 KiB at a time.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// A connection whose other end is a pod of the cluster.
+/// An authenticated connection to another pod of the cluster.
 pub type Stream = TlsStream<BufReader<TcpStream>>;
 
 pub struct Certificates {
@@ -30,10 +30,10 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Those of a pod.
+    /// Builds the TLS configuration of pod `name`.
     ///
     /// # Errors
-    /// One is unusable, or another node's.
+    /// Fails if a certificate is invalid or was issued to another node.
     pub fn new(name: &NodeName, server: &Identity, client: &Identity) -> Result<Self, LanError> {
         for (what, identity) in [("server", server), ("client", client)] {
             let certificate = CertificateDer::from_pem_slice(identity.certificate_pem.as_bytes());
@@ -51,10 +51,7 @@ impl Certificates {
         Ok(Self { acceptor: Arc::new(accepting).into(), connector: Arc::new(dialling).into() })
     }
 
-    /// Begins TLS with a pod that was dialled.
-    ///
-    /// # Errors
-    /// One side refuses the other, or the connection ends.
+    /// Performs the TLS handshake on an outgoing connection.
     pub async fn dial(&self, tcp: TcpStream) -> io::Result<Stream> {
         let name = ServerName::IpAddress(tcp.peer_addr()?.ip().into());
         let tcp = BufReader::with_capacity(BUFFER_BYTES, tcp);
@@ -62,10 +59,7 @@ impl Certificates {
         speaks_protocol(stream.await?.into())
     }
 
-    /// Begins TLS with somebody who has dialled.
-    ///
-    /// # Errors
-    /// As [`Certificates::dial`].
+    /// Performs the TLS handshake on an incoming connection.
     pub async fn accept(&self, tcp: TcpStream) -> io::Result<Stream> {
         let tcp = BufReader::with_capacity(BUFFER_BYTES, tcp);
         let stream = self.acceptor.accept_with(tcp, |tls| tls.set_buffer_limit(Some(BUFFER_BYTES)));
@@ -76,16 +70,16 @@ impl Certificates {
 fn speaks_protocol(stream: Stream) -> io::Result<Stream> {
     match stream.get_ref().1.alpn_protocol() {
         Some(PROTOCOL) => Ok(stream),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "it does not speak the protocol of the LAN")),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the peer did not negotiate the LAN protocol")),
     }
 }
 
-/// The node at the other end, as its certificate says.
+/// Returns the node name in the peer's certificate.
 pub fn node_of(stream: &Stream) -> Option<NodeName> {
     node(stream.get_ref().1.peer_certificates()?.first()?)
 }
 
-/// The node whose certificate it is: `n1` for `n1` and `n1.demo`.
+/// Extracts the node name from a certificate's subject: both `n1` and `n1.demo` give `n1`.
 fn node(certificate: &CertificateDer<'_>) -> Option<NodeName> {
     NodeName::new(subject(certificate)?.split('.').next()?).ok()
 }
@@ -95,7 +89,8 @@ fn subject(certificate: &CertificateDer<'_>) -> Option<String> {
     Some(certificate.subject().iter_common_name().next()?.as_str().ok()?.to_owned())
 }
 
-/// Takes the certificate of any node of the cluster. Who will answer at an address is not known before.
+/// Accepts the certificate of any node of the cluster, because the name behind an address is not known before
+/// connecting.
 #[derive(Debug)]
 struct AnyNode(Arc<WebPkiServerVerifier>);
 

@@ -1,4 +1,4 @@
-//! What happens to the tunnels of a pod, for people, and why a LAN does not begin.
+//! Events and errors of the tunnels between pods.
 
 use std::{fmt, io, net::SocketAddr, path::PathBuf, time::Duration};
 use stead_agent::tls::TlsError;
@@ -6,31 +6,26 @@ use stead_model::{Failure, NodeName};
 use stead_os::chain;
 use stead_switch::frame::TooLong;
 
-/// Something that has happened to a tunnel.
+/// A change in the state of a tunnel, for logging.
 #[derive(Debug)]
 pub enum Event {
-    /// Frames pass.
+    /// A tunnel was established.
     Connected {
-        /// The other pod.
         peer: NodeName,
-        /// The other end of the connection.
         address: SocketAddr,
     },
-    /// A tunnel has ended.
+    /// A tunnel was closed.
     Gone {
-        /// The other pod.
         peer: NodeName,
-        /// Why.
         why: End,
     },
-    /// There is no tunnel with the pod at an address. It is tried again, and said again when the reason is another one.
+    /// A connection attempt failed. It is retried, and reported again only if the reason changes.
     Refused {
-        /// The address that was dialled, or that a connection has come from.
+        /// The address that was dialled, or the source of an incoming connection.
         address: SocketAddr,
-        /// Why.
         why: Refusal,
     },
-    /// The system gives no connection.
+    /// accept(2) failed.
     NotAccepted(io::Error),
 }
 
@@ -39,102 +34,81 @@ impl fmt::Display for Event {
         match self {
             Self::Connected { peer, address } => write!(f, "{peer} is connected ({address})"),
             Self::Gone { peer, why } => write!(f, "{peer} is disconnected: {}", chain(why)),
-            Self::Refused { address, why } => write!(f, "no tunnel with {address}: {}", chain(why)),
-            Self::NotAccepted(e) => write!(f, "connections of other pods are not accepted: {e}"),
+            Self::Refused { address, why } => write!(f, "cannot establish a tunnel with {address}: {}", chain(why)),
+            Self::NotAccepted(e) => write!(f, "cannot accept connections from other pods: {e}"),
         }
     }
 }
 
-/// Why a tunnel has ended.
+/// The reason that a tunnel was closed.
 #[derive(Debug, thiserror::Error)]
 pub enum End {
-    /// The other pod has ended, or does not want it any more.
-    #[error("the other pod has closed the tunnel")]
+    #[error("the peer closed the tunnel")]
     Closed,
-    /// The other pod, its node or the network between has gone without a word.
-    #[error("nothing has come from it for {} s", .0.as_secs_f64())]
+    /// The keepalive timed out, because the peer, its node or the network failed.
+    #[error("no data received for {} s", .0.as_secs_f64())]
     Silent(Duration),
-    /// Its addresses have left the set of peers.
-    #[error("it is no longer among the peers")]
+    #[error("the peer was removed from the peer list")]
     Unlisted,
-    /// The connection has failed.
-    #[error("the connection has failed")]
+    #[error("the connection failed")]
     Connection(#[source] io::Error),
-    /// The other pod sends what no switch sends.
-    #[error("its frames are malformed")]
+    #[error("the peer sent a malformed frame")]
     Frame(#[from] TooLong),
-    /// This pod's switch does not go on.
-    #[error("this pod's switch has closed the tunnel")]
+    #[error("the local switch closed the tunnel")]
     Switch,
 }
 
-/// Why there is no tunnel with a pod.
+/// The reason that a tunnel could not be established.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
-    /// No connection.
-    #[error("nobody answers")]
+    #[error("cannot connect")]
     Unreachable(#[source] io::Error),
-    /// The certificate of one side is not of the cluster's CA or not valid now, or somebody else answers there.
-    #[error("the two do not agree on an encrypted connection")]
+    /// A certificate is expired or not issued by the cluster CA, or the other end is not a pod.
+    #[error("the TLS handshake failed")]
     Handshake(#[source] io::Error),
-    /// The certificate is one of the cluster, but of no node.
-    #[error("its certificate does not name a node")]
+    #[error("the peer's certificate does not contain a node name")]
     Nameless,
-    /// The other pod has this pod's name.
-    #[error("it is called {0}, as this pod is; only one of them can be in the LAN")]
+    #[error("the peer has the same name as this pod ({0}); pod names must be unique")]
     Namesake(NodeName),
-    /// A third pod with the other one's name is connected.
     #[error(
-        "it is called {name}, as the pod at {other}, which is connected; only one of them can be in the LAN"
+        "another pod named {name} is already connected from {other}; pod names must be unique"
     )]
     Taken {
-        /// The name of both.
         name: NodeName,
-        /// The other end of the tunnel that stays.
+        /// The address of the pod that is already connected.
         other: SocketAddr,
     },
-    /// The other pod is connected to a third one with this pod's name.
-    #[error("{0} is connected to another pod with this pod's name; only one of them can be in the LAN")]
+    #[error("{0} is already connected to another pod with this pod's name; pod names must be unique")]
     Denied(NodeName),
-    /// The other pod does not have this one among its peers any more.
-    #[error("{0} does not have this pod among its peers")]
+    #[error("{0} does not list this pod as a peer")]
     Unlisted(NodeName),
-    /// The own switch takes no tunnel.
-    #[error("cannot connect to this pod's switch at {}", .path.display())]
+    #[error("cannot connect to the local switch at {}", .path.display())]
     Switch {
-        /// Its socket.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
 }
 
-/// A pod cannot have tunnels.
+/// An error that prevents the LAN from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum LanError {
-    /// Its address cannot be listened on.
     #[error("cannot listen for other pods on {address}")]
     Listen {
-        /// The address.
         address: SocketAddr,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// A certificate is not this pod's: others would take it for another one.
-    #[error("the {what} certificate is not issued to {name}")]
+    /// A certificate was issued to another name, so peers would misidentify this pod.
+    #[error("the {what} certificate was not issued to {name}")]
     Owner {
-        /// `server`, `client`.
+        /// `server` or `client`.
         what: &'static str,
-        /// The pod.
         name: NodeName,
     },
-    /// The system gives no random numbers.
-    #[error("the system gives no random numbers")]
+    #[error("cannot generate random numbers")]
     Random(#[from] io::Error),
 }
 

@@ -1,9 +1,9 @@
-//! What two pods say in a connection before its first frame, when TLS has shown who they are.
+//! The handshake between two pods, after TLS and before the first frame.
 //!
 //! ```text
-//! accepted ── run ──────────▶ dialled
-//!          ◀── run, answer ──
-//!          ── answer ───────▶            frames follow if both answers are Welcome
+//! listener ── session ID ───────────▶ dialler
+//!          ◀── session ID, verdict ──
+//!          ── verdict ──────────────▶   frames follow if both verdicts are Accepted
 //! ```
 
 use super::book::Answer;
@@ -11,17 +11,18 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Random for each run of a pod: tells the pod itself, and the same pod at another address, from a second pod of the same name.
+/// A random ID for each run of a pod. It distinguishes one pod reachable at several addresses from two pods with the
+/// same name.
 pub type Run = [u8; 16];
 
-/// What the pod that has dialled says.
+/// The dialler's handshake message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Greeting {
     pub run: Run,
     pub answer: Answer,
 }
 
-/// Each answer's number.
+/// The index of a verdict is its wire encoding.
 const ANSWERS: [Answer; 7] = [
     Answer::Welcome,
     Answer::Itself,

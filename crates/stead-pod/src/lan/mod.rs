@@ -1,15 +1,15 @@
-//! The LAN between pods: their switches, connected by encrypted tunnels.
+//! The LAN between pods: connects their switches with a full mesh of TLS tunnels.
 //!
 //! ```text
 //! machine ── switch ══ tunnel ─── TLS over TCP ─── tunnel ══ switch ── machine
 //!            └───── pod ─────┘                    └───── pod ─────┘
 //! ```
 //!
-//! Every two pods have one tunnel, and the pod with the smaller name dials. Pods are known by their certificates: an address only
-//! says where to look. Each address of the set has a task ([`Lan::keep`]) that dials it again and again, each accepted connection
-//! has one ([`Lan::admit`]), and what they know of each other is in a [`Book`].
+//! Each pair of pods has one tunnel, dialled by the pod with the lower name. Pods are identified by their certificates,
+//! not their addresses. One task per peer address redials it ([`Lan::dial_loop`]), one task serves each incoming
+//! connection ([`Lan::serve_incoming`]), and they share a [`PeerTable`].
 //!
-//! Does not own the switch, which decides where frames go, nor how the addresses of the pods are found.
+//! Frame forwarding is left to the switch, and peer discovery to the caller.
 
 mod book;
 mod certificates;
@@ -48,37 +48,38 @@ use tokio::{
 };
 use tunnel::Patience;
 
-/// Pause before an address is dialled again. It doubles up to [`LONGEST_PAUSE`].
+/// Initial delay before redialling. It doubles up to [`MAX_BACKOFF`].
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(4);
-/// After this, an address whose pod has a tunnel already is dialled all the same: another pod may have got the address.
+/// An address whose pod already has a tunnel is still redialled at this interval, in case another pod has taken the
+/// address.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
-/// For a connection, and again for each part of what is said before the first frame.
+/// Timeout for connecting, and for each step of the handshake.
 const ANSWER_IN: Duration = Duration::from_secs(5);
-/// Connections of unknown origin at the same time: all peers of a pod that has just started may be among them.
+/// Limit on unauthenticated connections. All peers may connect at the same time when a pod starts.
 const MAX_NEWCOMERS: usize = 512;
 
-/// What the tunnels of one pod need.
+/// The LAN configuration of one pod.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The pod's name.
     pub name: NodeName,
-    /// The socket of its switch.
+    /// The path of the local switch's socket.
     pub switch: PathBuf,
-    /// Where other pods connect.
+    /// The address to accept peer connections on.
     pub listen: SocketAddr,
-    /// Its certificate as a node, as [`stead_agent::pki::ClusterCa::issue_node`] makes it.
+    /// The server certificate, from [`stead_agent::pki::ClusterCa::issue_node`].
     pub server: Identity,
-    /// Its certificate as a client, issued to the pod's name.
+    /// The client certificate. It must be issued to `name`.
     pub client: Identity,
 }
 
-/// Listens, and keeps a tunnel to each peer until it is dropped. `peers` are addresses with ports; its own may be there, too.
-/// A peer loses its tunnel when its addresses leave the set, so keep the old set while names cannot be resolved. `say` gets what
-/// people should know, and must not block.
+/// Accepts connections and maintains a tunnel to each peer until the future is dropped.
+///
+/// `peers` may include this pod's own address. A peer's tunnel is closed when its addresses are removed, so callers
+/// should keep the old set during a DNS outage. `on_event` must not block.
 ///
 /// # Errors
-/// The certificates are unusable, or the address is taken.
+/// Fails if a certificate is invalid or the listen address is in use.
 pub async fn run(
     options: Options,
     peers: watch::Receiver<BTreeSet<SocketAddr>>,
@@ -90,9 +91,8 @@ pub async fn run(
     Ok(())
 }
 
-/// What the tasks of a pod share.
+/// State shared by the dialling and accepting tasks.
 struct Lan {
-    /// This run of the pod.
     run: Run,
     switch: PathBuf,
     certificates: Certificates,
@@ -102,17 +102,17 @@ struct Lan {
     say: Box<dyn Fn(Event) + Send + Sync>,
 }
 
-/// What dialling an address has led to.
+/// The outcome of dialling an address.
 enum Found {
-    /// This pod.
+    /// The address belongs to this pod.
     Itself,
-    /// A peer that dials itself, or has a tunnel already.
+    /// The peer already has a tunnel, or is the side that should dial.
     Busy(NodeName),
-    /// A tunnel, which has ended.
+    /// A tunnel was established and has since closed.
     Tunnel,
 }
 
-/// The only tunnel to a peer, from the agreement on it to its end.
+/// Reserves the single tunnel to a peer, from the handshake until it is dropped.
 struct Claim<'l> {
     lan: &'l Lan,
     peer: Peer,
@@ -169,7 +169,7 @@ impl Lan {
         }
     }
 
-    /// Dials an address for as long as it is in the set.
+    /// Dials `address` repeatedly for as long as it is in the peer set.
     async fn keep(self: Arc<Self>, address: SocketAddr) {
         let mut pause = FIRST_PAUSE;
         while self.peers.borrow().contains(&address) {
@@ -177,7 +177,8 @@ impl Lan {
             match self.dial(address).await {
                 Ok(Found::Itself) => return self.left(address).await,
                 Ok(Found::Busy(name)) if self.book().has_tunnel(&name) => pause = LOOK_AGAIN,
-                // One that ends at once is not tried faster than one that never begins.
+                // Reset the backoff only after a tunnel that lasted, so that one that closes immediately is not retried
+                // in a tight loop.
                 Ok(Found::Tunnel) if began.elapsed() > LONGEST_PAUSE => pause = FIRST_PAUSE,
                 Ok(Found::Busy(_) | Found::Tunnel) => {}
                 Err(why) => self.refuse(address, address, why),
@@ -209,12 +210,12 @@ impl Lan {
             Answer::Welcome => self.carry(claim, stream).await.map(|()| Found::Tunnel),
             Answer::Unlisted => Err(Refusal::Unlisted(name)),
             Answer::Namesake | Answer::Taken => Err(Refusal::Denied(name)),
-            // It has not noticed yet that the last tunnel has ended.
+            // The peer has not noticed yet that the previous tunnel closed.
             Answer::Itself | Answer::Known | Answer::OtherDials => Ok(Found::Busy(name)),
         }
     }
 
-    /// Finds out who answers at an address.
+    /// Connects to `address` and identifies the pod there.
     async fn reach(&self, address: SocketAddr) -> Result<(Peer, Stream), Refusal> {
         let tcp = in_time(TcpStream::connect(address)).await.map_err(Refusal::Unreachable)?;
         let meet = async {
@@ -226,7 +227,7 @@ impl Lan {
         Ok((Peer { name, run, address }, stream))
     }
 
-    /// Takes a connection, which may come from anybody.
+    /// Serves an incoming connection, which is not yet authenticated.
     async fn admit(self: Arc<Self>, tcp: TcpStream, from: SocketAddr, seat: Seat) {
         let greeted = in_time(async { Ok(self.greet(tcp, from).await) });
         let Some(greeted) = seat.during(greeted).await else { return };
@@ -237,16 +238,17 @@ impl Lan {
             Err(why) => Err(why),
         };
         if let Err(why) = ended {
-            // The port of a caller is another one each time.
+            // Ignore the source port, which differs for each attempt.
             self.refuse(from, SocketAddr::new(from.ip(), 0), why);
         }
     }
 
-    /// Finds out who has connected. `None` if no tunnel is wanted.
+    /// Performs the listener's side of the handshake. Returns `None` if the connection should be closed without an
+    /// error.
     async fn greet(&self, tcp: TcpStream, from: SocketAddr) -> Result<Option<(Claim<'_>, Stream)>, Refusal> {
         let mut stream = match self.certificates.accept(prepared(tcp).map_err(Refusal::Handshake)?).await {
             Ok(stream) => stream,
-            // Somebody who only looks whether the port is open, as Kubernetes' probes do.
+            // A port check, such as a Kubernetes TCP probe.
             Err(e) if matches!(e.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => {
                 return Ok(None);
             }
@@ -270,14 +272,14 @@ impl Lan {
         }
     }
 
-    /// Decides whether there may be a tunnel with a peer, which this pod has dialled or not.
+    /// Decides whether to accept a tunnel with `peer`, and reserves it if so.
     fn claim(&self, peer: &Peer, has_dialled: bool) -> (Answer, Option<Claim<'_>>) {
         let answer = self.book().claim(peer, has_dialled, &self.peers.borrow());
         let claim = (answer == Answer::Welcome).then(|| Claim { lan: self, peer: peer.clone() });
         (answer, claim)
     }
 
-    /// Connects a tunnel to the switch, until one of both ends or the peer has left the set.
+    /// Forwards frames between the tunnel and the switch until either closes or the peer is removed.
     async fn carry(&self, claim: Claim<'_>, stream: Stream) -> Result<(), Refusal> {
         let Peer { name, address, .. } = &claim.peer;
         let switch = stead_switch::connect_trunk(&self.switch, name.as_str())
@@ -295,7 +297,7 @@ impl Lan {
         Ok(())
     }
 
-    /// Two pods have one name: a peer, and either another peer or this pod.
+    /// Returns the error for a peer whose name is already used by this pod or by another peer.
     fn conflict(&self, name: NodeName) -> Refusal {
         match self.book().tunnel_address(&name) {
             Some(other) => Refusal::Taken { name, other },
@@ -303,22 +305,22 @@ impl Lan {
         }
     }
 
-    /// Says why there is no tunnel, unless the last attempt from or to the same place has failed for the same reason.
+    /// Reports a failed attempt, unless the previous attempt for the same address failed for the same reason.
     fn refuse(&self, address: SocketAddr, place: SocketAddr, why: Refusal) {
         if self.book().is_news(place, chain(&why)) {
             (self.say)(Event::Refused { address, why });
         }
     }
 
-    /// Waits until an address has left the set.
+    /// Waits until `address` is removed from the peer set.
     async fn left(&self, address: SocketAddr) {
         if self.peers.clone().wait_for(|all| !all.contains(&address)).await.is_err() {
-            // The set stays as it is.
+            // The sender was dropped, so the set can no longer change.
             pending().await
         }
     }
 
-    /// Waits until none of a peer's addresses is in the set.
+    /// Waits until all addresses of a peer are removed from the peer set.
     async fn unlisted(&self, name: &NodeName) {
         let mut peers = self.peers.clone();
         while !self.book().has_left(name, &peers.borrow_and_update()) {
@@ -333,7 +335,7 @@ impl Lan {
     }
 }
 
-/// Frames leave at once, and a connection whose bytes nobody confirms ends.
+/// Disables Nagle's algorithm, and closes the connection if sent data stays unacknowledged.
 fn prepared(tcp: TcpStream) -> io::Result<TcpStream> {
     tcp.set_nodelay(true)?;
     set_tcp_user_timeout(&tcp, tunnel::PATIENCE.silence.as_millis() as u32)?;

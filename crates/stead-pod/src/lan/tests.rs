@@ -1,4 +1,4 @@
-//! Pods on loopback: real switches, tunnels and certificates. Machines are sockets.
+//! Tests pods on loopback with real switches, tunnels and certificates. Plain sockets replace the machines.
 
 use super::*;
 use stead_agent::pki::{ClusterCa, OffsetDateTime};
@@ -14,10 +14,10 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// Many times longer than anything takes on an idle machine.
+/// Far longer than any step takes on an idle host.
 const SOON: Duration = Duration::from_secs(60);
 
-/// What the pods of a cluster have in common.
+/// The CA and the peer set that the pods share.
 struct Cluster {
     ca: ClusterCa,
     peers: watch::Sender<BTreeSet<SocketAddr>>,
@@ -29,7 +29,7 @@ impl Cluster {
         Self { ca, peers: watch::channel(BTreeSet::new()).0 }
     }
 
-    /// Starts a pod, at an address that it had before or at a new one, which is among the peers from now on.
+    /// Starts a pod at `address`, or at a new address, and adds it to the peer set.
     async fn pod(&self, name: &str, address: Option<SocketAddr>) -> Pod {
         let pod = Pod::start(&self.ca, name, address, self.peers.subscribe(), None).await;
         self.peers.send_modify(|peers| peers.extend([pod.address]));
@@ -43,7 +43,7 @@ fn options(ca: &ClusterCa, name: &str, client: &str, switch: PathBuf, listen: So
     Options { name, switch, listen, server, client: ca.issue_client(client, now).unwrap() }
 }
 
-/// A pod. Dropping it kills it.
+/// A simulated pod. Dropping it kills it.
 struct Pod {
     address: SocketAddr,
     lan: JoinHandle<()>,
@@ -87,7 +87,7 @@ impl Pod {
         Self { address, lan: tokio::spawn(Arc::new(lan).run(listener)), events, switch: stopper, dir }
     }
 
-    /// Waits for an event, and returns it as people see it.
+    /// Waits for an event whose text contains `what`, and returns that text.
     async fn says(&mut self, what: &str) -> String {
         let mut said = Vec::new();
         let wait = async {
@@ -100,7 +100,7 @@ impl Pod {
             None
         };
         let found = timeout(SOON, wait).await.ok().flatten();
-        found.unwrap_or_else(|| panic!("not said: {what}, but {said:?}"))
+        found.unwrap_or_else(|| panic!("no event contained {what}; got {said:?}"))
     }
 
     fn machine(&self) -> Machine {
@@ -126,7 +126,7 @@ impl Machine {
     }
 }
 
-/// A frame between the machines with these numbers; 0 is everybody.
+/// Builds a frame between the machines with the given numbers. 0 is the broadcast address.
 fn frame(from: usize, to: usize, content: &[u8]) -> Vec<u8> {
     let address = |n| if n == 0 { [0xff; 6] } else { [2, 0, 0, 0, 0, n as u8] };
     [&address(to)[..], &address(from), &[0x08, 0x00], content].concat()
@@ -145,7 +145,7 @@ async fn pods_form_one_lan() {
     }
     let mut machines: Vec<Machine> = pods.iter().map(Pod::machine).collect();
     for from in 1..=3 {
-        // A second copy of a broadcast would be read instead of what comes after it.
+        // A duplicate broadcast would be read in place of the next frame and fail the test.
         let all = frame(from, 0, b"to all");
         machines[from - 1].sends(&all).await;
         for to in (1..=3).filter(|to| *to != from) {
@@ -198,16 +198,16 @@ async fn a_pod_has_more_than_255_peers() {
 async fn strangers_are_refused() {
     let (cluster, other) = (Cluster::new(), Cluster::new());
     let mut pod = cluster.pod("n1", None).await;
-    // One dials and one is dialled.
+    // Cover both the dialling and the listening side.
     let mut stranger = other.pod("n2", None).await;
     cluster.peers.send_modify(|peers| peers.extend([stranger.address]));
-    for text in [pod.says("no tunnel").await, stranger.says("no tunnel").await] {
-        assert!(text.contains("do not agree on an encrypted connection"), "{text}");
+    for text in [pod.says("cannot establish a tunnel").await, stranger.says("cannot establish a tunnel").await] {
+        assert!(text.contains("TLS handshake failed"), "{text}");
     }
-    // A pod does not begin with the certificate of somebody else.
+    // A pod does not start with a certificate issued to another name.
     let options = options(&cluster.ca, "n3", "operator", PathBuf::new(), ([127, 0, 0, 1], 0).into());
     let refused = run(options, cluster.peers.subscribe(), |_| {}).await.unwrap_err();
-    assert_eq!(refused.to_string(), "the client certificate is not issued to n3");
+    assert_eq!(refused.to_string(), "the client certificate was not issued to n3");
 }
 
 #[tokio::test]
@@ -218,7 +218,7 @@ async fn a_pod_that_is_killed_and_comes_back_is_connected_again() {
     for pod in [0, 1] {
         pods[pod].says(&format!("{} is connected", names[1 - pod])).await;
     }
-    // That which dials, and that which is dialled.
+    // Kill the dialling side, then the listening side.
     for killed in [0, 1] {
         let other = 1 - killed;
         let address = pods[killed].address;
@@ -237,11 +237,11 @@ async fn of_two_pods_with_one_name_the_first_stays() {
     other.says("n2 is connected").await;
     first.says("n1 is connected").await;
     let mut second = cluster.pod("n2", None).await;
-    let text = other.says("no tunnel").await;
-    assert!(text.contains(&format!("called n2, as the pod at {}", first.address)), "{text}");
-    first.says("called n2, as this pod is").await;
-    second.says("n1 is connected to another pod with this pod's name").await;
-    // It takes the place of the first.
+    let text = other.says("cannot establish a tunnel").await;
+    assert!(text.contains(&format!("named n2 is already connected from {}", first.address)), "{text}");
+    first.says("same name as this pod (n2)").await;
+    second.says("n1 is already connected to another pod with this pod's name").await;
+    // Once the first pod is gone, the second one takes over.
     drop(first);
     second.says("n1 is connected (").await;
     other.says("n2 is connected").await;
@@ -255,13 +255,13 @@ async fn peers_that_leave_the_set_lose_their_tunnel() {
     b.says("n1 is connected").await;
     let all = cluster.peers.send_replace(BTreeSet::new());
     let texts = [a.says("is disconnected").await, b.says("is disconnected").await];
-    assert!(texts.iter().any(|text| text.contains("no longer among the peers")), "{texts:?}");
+    assert!(texts.iter().any(|text| text.contains("removed from the peer list")), "{texts:?}");
     cluster.peers.send_replace(all);
     a.says("n2 is connected").await;
     b.says("n1 is connected").await;
 }
 
-/// A network that passes connections on to an address. After each cut, the present one carries nothing, but stays open.
+/// Starts a TCP proxy to `to`. After each `cut`, the current connection stays open but drops all data.
 async fn network(to: SocketAddr, cut: Arc<Notify>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -290,7 +290,7 @@ async fn a_network_that_fails_without_a_word_is_noticed() {
     }
     cut.notify_one();
     for pod in [&mut dials, &mut dialled] {
-        pod.says("nothing has come from it").await;
+        pod.says("no data received").await;
         pod.says("is connected").await;
     }
 }

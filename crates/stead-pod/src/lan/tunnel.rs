@@ -1,8 +1,8 @@
-//! Frames between the connection to another pod and the switch.
+//! Copies frames between a peer connection and the local switch.
 //!
-//! Both sides have the same form, lengths and frames, so bytes pass as they are, as many at a time as there are. When the
-//! connection is slow, the switch finds its socket full and drops what is for this tunnel; nothing else waits. In a pause, an
-//! empty frame shows the other pod that this one lives; switches ignore it.
+//! Both sides use the same length-prefixed format, so bytes are copied in bulk without reframing. If the connection is
+//! slow, the switch drops frames for this tunnel only. An idle tunnel sends empty frames as keepalives, which switches
+//! ignore.
 
 use super::End;
 use std::{convert::Infallible, future::poll_fn, io, pin::Pin, task::Poll, time::Duration};
@@ -12,22 +12,21 @@ use tokio::{
     time::timeout,
 };
 
-/// Bytes that are carried at once: what a switch's socket holds at Linux' usual limits.
+/// Matches the switch's socket buffer under the default Linux limits.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// When a tunnel says that it lives, and when it takes the other end for dead.
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
-    /// After a pause of this length, an empty frame is sent.
+    /// Idle time after which an empty frame is sent.
     pub pause: Duration,
-    /// After a silence of this length, the tunnel ends.
+    /// Time without received data after which the tunnel is closed.
     pub silence: Duration,
 }
 
-/// Two empty frames may be late.
+/// Tolerates two late keepalives.
 pub const PATIENCE: Patience = Patience { pause: Duration::from_secs(5), silence: Duration::from_secs(15) };
 
-/// Carries frames both ways until one side ends.
+/// Copies frames in both directions until either side closes.
 pub async fn carry(
     pod: impl AsyncRead + AsyncWrite + Unpin,
     switch: impl AsyncRead + AsyncWrite + Unpin,
@@ -85,7 +84,7 @@ async fn send(
     }
 }
 
-/// Waits for bytes, and takes all that are there: TLS gives those of one record at a time, at most 16 KiB.
+/// Waits for data and then reads everything available. A single TLS read returns only one record, at most 16 KiB.
 async fn read_much(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> io::Result<usize> {
     let mut buffer = ReadBuf::new(buffer);
     poll_fn(|cx| {
@@ -95,7 +94,7 @@ async fn read_much(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> io
             let has_more = buffer.filled().len() > before && buffer.remaining() > 0;
             match read {
                 Poll::Ready(Ok(())) if has_more => {}
-                // An error or the end comes again at the next read.
+                // An error or EOF is reported again by the next read.
                 Poll::Ready(Ok(())) => return Poll::Ready(Ok(buffer.filled().len())),
                 _ if before > 0 => return Poll::Ready(Ok(before)),
                 Poll::Ready(Err(e)) => return Poll::Ready(Err(e)),
@@ -114,7 +113,7 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// A tunnel whose ends are in memory: that to the pod, and that to the switch.
+    /// Starts a tunnel over in-memory pipes, and returns the peer's end and the switch's end.
     fn tunnel(patience: Patience) -> (DuplexStream, DuplexStream, tokio::task::JoinHandle<End>) {
         let ((pod, far), (switch, near)) = (duplex(1000), duplex(1000));
         (far, near, tokio::spawn(carry(pod, switch, patience)))
@@ -130,7 +129,7 @@ mod tests {
         near.write_all(&[0, 0, 0, 3, 7]).await.unwrap();
         tokio::time::sleep(4 * pause).await;
         near.write_all(&[8, 9]).await.unwrap();
-        // Empty frames before it are all zeros.
+        // Skip the keepalives, which are all zeros.
         let mut byte = 0;
         while byte == 0 {
             byte = far.read_u8().await.unwrap();

@@ -1,4 +1,4 @@
-//! The socket of a conversation with QEMU. It never waits: a message is taken once all of it has arrived.
+//! The non-blocking vhost-user socket. It buffers partial messages until they are complete.
 
 use super::{
     Fault,
@@ -13,7 +13,7 @@ use std::{
     os::{fd::OwnedFd, unix::net::UnixStream},
 };
 
-/// The socket, and a message that has not arrived as a whole.
+/// The socket and the partially received message.
 #[derive(Debug)]
 pub struct Channel {
     pub stream: UnixStream,
@@ -21,7 +21,7 @@ pub struct Channel {
     files: Vec<OwnedFd>,
 }
 
-/// A request with its descriptors.
+/// A request and the file descriptors that were sent with it.
 pub struct Message {
     pub header: Header,
     pub request: Request,
@@ -29,12 +29,12 @@ pub struct Message {
 }
 
 impl Channel {
-    /// One that is connected, and does not block.
+    /// Wraps a connected, non-blocking socket.
     pub fn new(stream: UnixStream) -> Self {
         Self { stream, bytes: Vec::new(), files: Vec::new() }
     }
 
-    /// The next request; `None` if it has not arrived yet.
+    /// Returns the next request, or `None` if it has not fully arrived.
     pub fn next(&mut self) -> Result<Option<Message>, Fault> {
         loop {
             let header = match self.bytes.first_chunk() {
@@ -53,7 +53,8 @@ impl Channel {
         }
     }
 
-    /// Reads at most so many bytes, as descriptors belong to the message that they come with. `false` if there are none yet.
+    /// Reads at most `limit` bytes, so that file descriptors stay with their message. Returns `false` if no data is
+    /// available.
     fn read(&mut self, most: usize) -> Result<bool, Fault> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_REGIONS))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -79,7 +80,7 @@ impl Channel {
         }
     }
 
-    /// Answers a request. There is room for it, unless many answers have not been read.
+    /// Sends a reply. The socket has space for it unless the front-end has stopped reading.
     pub fn answer(&self, header: &Header, body: &[u8]) -> Result<(), Fault> {
         let answer = header.answer(body);
         match send(&self.stream, &answer, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {

@@ -1,4 +1,4 @@
-//! Descriptors by which a driver and the switch tell each other that there is something in a ring.
+//! The kick and call eventfds, which notify the switch and the guest driver of new virtqueue entries.
 
 use super::Fault;
 use rustix::{
@@ -11,12 +11,11 @@ use std::{
     sync::Arc,
 };
 
-/// An eventfd.
 #[derive(Debug)]
 pub struct Event(OwnedFd);
 
 impl Event {
-    /// Takes a descriptor that is one: nothing else is written to at once, whatever its other end does.
+    /// Wraps `file` after checking that it is an eventfd. Writes to any other kind of file could block.
     pub fn new(file: OwnedFd) -> Result<Self, Fault> {
         let what = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         if what.as_os_str() != "anon_inode:[eventfd]" {
@@ -26,14 +25,13 @@ impl Event {
         Ok(Self(file))
     }
 
-    /// Tells.
     pub fn tell(&self) {
-        // If it is full, whoever waits for it has been told.
+        // The write fails only if the counter is full, in which case the reader is already notified.
         let _ = write(&self.0, &1u64.to_ne_bytes());
     }
 }
 
-/// An event that epoll watches for as long as this is there. It is never read: epoll reports each time that somebody tells.
+/// An eventfd registered with epoll until it is dropped. It is edge-triggered, so it never needs to be read.
 #[derive(Debug)]
 pub struct Watched {
     event: Event,
@@ -41,21 +39,20 @@ pub struct Watched {
 }
 
 impl Watched {
-    /// Watches it.
     pub fn new(event: Event, epoll: &Arc<OwnedFd>, data: u64) -> io::Result<Self> {
         let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
         epoll::add(epoll, event.0.as_fd(), epoll::EventData::new_u64(data), flags)?;
         Ok(Self { event, epoll: Arc::clone(epoll) })
     }
 
-    /// Has epoll report it once more.
+    /// Makes epoll report this eventfd again.
     pub fn again(&self) {
         self.event.tell();
     }
 }
 
 impl Drop for Watched {
-    /// To close it is not enough: QEMU has it open, too.
+    /// Closing the descriptor does not deregister it, because QEMU also has it open.
     fn drop(&mut self) {
         let _ = epoll::delete(&self.epoll, self.event.0.as_fd());
     }

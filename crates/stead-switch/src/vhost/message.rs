@@ -1,102 +1,90 @@
-//! Messages of the vhost-user protocol, as far as a network interface without extras has them. Pure.
+//! Parses the vhost-user messages that a basic virtio-net device needs. Names follow docs/interop/vhost-user.rst in
+//! QEMU.
 //!
-//! The crate `vhost` is not used for them: it waits for the rest of a message, and for room for its answer, without end.
+//! The `vhost` crate is not used because it blocks indefinitely on partial messages and on a full socket.
 
-/// Bytes of the header: request, flags, and the length of what follows.
+/// Size of the message header: `request`, `flags` and `size`.
 pub const HEADER_BYTES: usize = 12;
-/// Bytes of the longest body that a request has here.
+/// The largest payload of any supported request.
 const MAX_BODY_BYTES: usize = 8 + MAX_REGIONS * REGION_BYTES;
-/// Parts of a machine's memory in one message, each with a descriptor.
+/// Maximum number of regions in VHOST_USER_SET_MEM_TABLE. Each has a file descriptor.
 pub const MAX_REGIONS: usize = 8;
 const REGION_BYTES: usize = 32;
 
-/// Flags of a message: the version, that it is an answer, and that it wants one even if its request has none.
+/// Bits of the header's `flags` field.
 const VERSION: u32 = 1;
 const IS_ANSWER: u32 = 1 << 2;
 const WANTS_ANSWER: u32 = 1 << 3;
-/// In what names a ring and brings a descriptor: there is none.
+/// Set in the payload of SET_VRING_KICK, SET_VRING_CALL and SET_VRING_ERR if no file descriptor is attached.
 const NO_DESCRIPTOR: u64 = 1 << 8;
-/// In the flags of a ring's addresses: writes to its used part are logged.
+/// Flag in SET_VRING_ADDR: writes to the used ring must be logged.
 const LOGS_USED: u32 = 1;
 
-/// The beginning of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     code: u32,
-    /// Whether it is to be answered, whatever it is.
+    /// The front-end expects a reply even if the request defines none.
     pub wants_answer: bool,
-    /// Bytes that follow.
+    /// The payload size in bytes.
     pub body_bytes: usize,
 }
 
-/// A part of a machine's memory.
+/// A memory region description.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Region {
-    /// Its address for the guest.
     pub guest: u64,
-    /// Its bytes.
     pub size: u64,
-    /// Its address for QEMU, which gives those of rings so.
+    /// The address in the front-end process. Vring addresses use this address space.
     pub user: u64,
-    /// Where it begins in its file.
+    /// The offset of the region in its file.
     pub offset: u64,
 }
 
-/// Where a ring is, by QEMU's addresses.
+/// A vring address description, in the front-end's address space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Addresses {
-    /// The descriptors.
     pub descriptors: u64,
-    /// What the driver offers.
     pub available: u64,
-    /// What it gets back.
     pub used: u64,
-    /// The guest's address of the latter, if writes to it are logged.
+    /// The guest address of the used ring, if writes to it must be logged.
     pub log: Option<u64>,
 }
 
-/// What QEMU asks for. Rings have numbers: 0 is what the guest receives, and 1 what it sends.
+/// A front-end request. Vring 0 is the guest's receive queue, and vring 1 its transmit queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    /// Which features there are.
     Features,
-    /// Those that the guest's driver has chosen.
+    /// The virtio features that the guest driver accepted.
     SetFeatures(u64),
-    /// Which features of this protocol there are.
     ProtocolFeatures,
-    /// Those that QEMU has chosen.
     SetProtocolFeatures(u64),
-    /// Of no consequence.
+    /// SET_OWNER or RESET_OWNER. Both are ignored.
     Owner,
-    /// The machine's memory, with a descriptor for each part.
+    /// One file descriptor is attached for each region.
     Memory(Vec<Region>),
-    /// Where to note which pages are written to, with a descriptor.
+    /// The dirty page log. Its file descriptor is attached.
     Log {
-        /// Its bytes.
         size: u64,
-        /// Where it begins.
         offset: u64,
     },
-    /// Number of entries of a ring.
+    /// Sets the queue size.
     Size(usize, u32),
-    /// Where a ring is.
     Addresses(usize, Addresses),
-    /// The next entry that a ring's driver offers.
+    /// Sets the next index in the available ring.
     Base(usize, u32),
-    /// Stops a ring and asks for its next entry.
+    /// Stops the vring and returns its next available index.
     Stop(usize),
-    /// By which descriptor the driver says that it has offered something. Starts the ring.
+    /// Sets the eventfd that signals new available buffers, and starts the vring.
     Kick(usize),
-    /// By which descriptor the driver wants to know that it gets something back; none if it looks itself.
+    /// Sets the eventfd that signals used buffers. The flag is false if none is attached because the driver polls.
     Call(usize, bool),
-    /// By which descriptor QEMU wants to know of errors. It sees the connection end, too.
+    /// Ignored: the switch reports errors by closing the connection.
     Error,
-    /// Whether a ring is used.
     Enable(usize, bool),
 }
 
 impl Header {
-    /// Reads it; `None` if it is none of a request that is known here.
+    /// Returns `None` if the header is not a valid request header.
     pub fn read(bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
         let mut fields = Fields(bytes);
         let (code, flags, body_bytes) = (fields.u32()?, fields.u32()?, fields.u32()? as usize);
@@ -105,7 +93,7 @@ impl Header {
         (is_request && body_bytes <= MAX_BODY_BYTES).then_some(Self { code, wants_answer, body_bytes })
     }
 
-    /// An answer to it.
+    /// Encodes a reply to this request.
     pub fn answer(&self, body: &[u8]) -> Vec<u8> {
         let words = [self.code, VERSION | IS_ANSWER, body.len() as u32].map(u32::to_le_bytes);
         [words.as_flattened(), body].concat()
@@ -113,7 +101,7 @@ impl Header {
 }
 
 impl Request {
-    /// Reads what follows the header; `None` if it is malformed, or not known here.
+    /// Parses the payload. Returns `None` if the request is malformed or unsupported.
     pub fn read(header: &Header, body: &[u8]) -> Option<Self> {
         let mut body = Fields(body);
         let request = match header.code {
@@ -152,7 +140,7 @@ impl Request {
                 let ring = Some((word & 0xff) as usize).filter(|ring| *ring < 2)?;
                 match (code, word & NO_DESCRIPTOR == 0) {
                     (12, true) => Self::Kick(ring),
-                    // Nobody here looks at a ring all the time.
+                    // Polling a vring instead of waiting for kicks is not supported.
                     (12, false) => return None,
                     (13, has_descriptor) => Self::Call(ring, has_descriptor),
                     _ => Self::Error,
@@ -167,7 +155,7 @@ impl Request {
     }
 }
 
-/// Numbers in the order of the processor, which is x86's here.
+/// Reads payload fields. The protocol uses native byte order, which is little-endian on x86.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {

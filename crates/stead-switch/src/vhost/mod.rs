@@ -1,11 +1,12 @@
-//! Ports whose frames the switch takes from a machine's memory, and puts there: QEMU's `vhost-user` interfaces.
+//! A vhost-user back-end for virtio-net, which exchanges frames directly with guest memory.
 //!
 //! ```text
-//! QEMU ──socket──▶ channel ──▶ message: where memory and rings are
-//! guest ──kick──▶ ring of what it sends ──▶ Switch ──▶ ring of what it receives ──call──▶ guest
+//! QEMU ──socket──▶ channel ──▶ message: memory table and vring addresses
+//! guest ──kick──▶ transmitq ──▶ Switch ──▶ receiveq ──call──▶ guest
 //! ```
 //!
-//! QEMU and the guest may say anything: a [`Fault`] ends the connection of the one that it came from. Nothing here waits.
+//! QEMU and the guest are untrusted. A [`VhostError`] closes only the connection that caused it, and nothing in this
+//! module blocks.
 
 mod channel;
 mod event;
@@ -33,60 +34,56 @@ use std::{
     sync::Arc,
 };
 
-/// Why a conversation with a machine is over. Each is a fragment that says what it did.
+/// The reason that a vhost-user connection was closed.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
-    /// As usual: it has ended.
-    #[error("it has closed the connection")]
+    /// A normal disconnect.
+    #[error("connection closed")]
     Closed,
-    /// What QEMU said.
-    #[error("QEMU has sent a request that is malformed or not offered")]
+    #[error("malformed or unsupported vhost-user request")]
     Request,
-    /// There may be no room for them in this process.
+    /// File descriptors were missing or truncated, possibly because this process is at its limit.
     #[error(
-        "descriptors of QEMU's have not arrived: too many, or too many files are open here (`ulimit -n`)"
+        "cannot receive file descriptors from QEMU: too many were sent, or the open file limit (`ulimit \
+         -n`) was reached"
     )]
     Descriptors,
-    /// It does not read.
-    #[error("QEMU does not read the answers to its requests")]
+    #[error("QEMU is not reading vhost-user replies")]
     Deaf,
-    /// Something else than an eventfd.
-    #[error("QEMU has sent something else than an eventfd for a ring")]
+    #[error("the vring notifier is not an eventfd")]
     Event,
-    /// The memory cannot be used.
-    #[error("its memory cannot be used: {0}")]
+    #[error("invalid guest memory: {0}")]
     Memory(&'static str),
-    /// The guest's driver, or where QEMU says that its ring is.
-    #[error("its driver has a ring {0}")]
+    /// The guest driver corrupted a virtqueue, or QEMU described it incorrectly.
+    #[error("invalid virtqueue: {0}")]
     Ring(&'static str),
-    /// The system.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// Features of network cards (virtio 1.2, 5.1.3), by their bits: what the guest may leave to others, …
+/// Feature bits of virtio-net (virtio 1.2, 5.1.3): offloads that the guest may use on transmit.
 const CHECKSUM: u64 = 1 << 0;
 const HOST_TCP4: u64 = 1 << 11;
 const HOST_TCP6: u64 = 1 << 12;
 const HOST_ECN: u64 = 1 << 13;
-/// … what may be left to the guest, …
+/// Offloads that the guest accepts on receive.
 const GUEST_CHECKSUM: u64 = 1 << 1;
 const GUEST_TCP4: u64 = 1 << 7;
 const GUEST_TCP6: u64 = 1 << 8;
 const GUEST_ECN: u64 = 1 << 9;
-/// … that a frame may fill several buffers, and that a guest tells its neighbours where it is after a pause.
+/// A received frame may span several buffers.
 const MERGED_BUFFERS: u64 = 1 << 15;
 const ANNOUNCE: u64 = 1 << 21;
-/// Features of all devices. The switch takes any layout of buffers.
+/// Device-independent feature bits (virtio 1.2, 6).
 const ANY_LAYOUT: u64 = 1 << 27;
 const INDIRECT: u64 = 1 << 28;
 const EVENTS: u64 = 1 << 29;
 const VERSION_1: u64 = 1 << 32;
-/// Features of vhost: writes are logged, and there are [`PROTOCOL`]'s.
+/// Feature bits defined by vhost and vhost-user.
 const LOGS: u64 = 1 << 26;
 const HAS_PROTOCOL: u64 = 1 << 30;
 
-/// A suspended machine goes on only where it finds all that it had: what is here once must stay.
+/// The offered features. Never remove one: a suspended machine can only resume if all its features are still offered.
 const FEATURES: u64 = CHECKSUM
     | HOST_TCP4
     | HOST_TCP6
@@ -103,42 +100,42 @@ const FEATURES: u64 = CHECKSUM
     | VERSION_1
     | LOGS
     | HAS_PROTOCOL;
-/// Features of the protocol: the log is a descriptor, and every request can be answered.
+/// VHOST_USER_PROTOCOL_F_LOG_SHMFD and VHOST_USER_PROTOCOL_F_REPLY_ACK.
 const PROTOCOL: u64 = 1 << 1 | 1 << 3;
 
-/// The rings of a network card: what the guest receives, and what it sends.
+/// Virtqueue indexes (virtio 1.2, 5.1.2).
 const RECEIVES: usize = 0;
 const SENDS: usize = 1;
-/// What is taken from one guest before the others have their turn: a frame with much data, or this many.
+/// Limits on one batch of transmitted frames, so that one guest cannot starve the others.
 const TURN_BYTES: usize = 64 << 10;
 const TURN_FRAMES: usize = 64;
-/// Messages that are answered before others have their turn.
+/// Limit on the messages handled in one batch.
 const TURN_MESSAGES: usize = 64;
 
-/// What epoll reports for the events of the two rings.
+/// The epoll registration for the kick eventfds of both virtqueues.
 #[derive(Debug)]
 pub struct Reports {
-    /// Where they are watched.
     pub epoll: Arc<OwnedFd>,
-    /// What it says of each.
+    /// The epoll user data for each virtqueue.
     pub data: [u64; 2],
 }
 
-/// A machine whose memory the switch uses.
+/// The back-end of one vhost-user connection.
 #[derive(Debug)]
 pub struct Guest {
     channel: Channel,
     reports: Reports,
     memory: Memory,
-    /// Those that the guest's driver has chosen.
+    /// The negotiated features.
     features: u64,
     queues: [Queue; 2],
-    /// The buffers of a frame, and the offers that they come from, each with the number of buffers up to its end. Kept for their room.
+    /// Reusable scratch space: the buffers of one frame, and for each descriptor chain its head index and its end in
+    /// `buffers`.
     buffers: Vec<Buffer>,
     offers: Vec<(u16, usize)>,
 }
 
-/// A ring, and what is known of it before it runs.
+/// The vhost-user configuration of a virtqueue.
 #[derive(Debug, Default)]
 struct Queue {
     size: u16,
@@ -147,12 +144,12 @@ struct Queue {
     kick: Option<Watched>,
     call: Option<Event>,
     is_enabled: bool,
-    /// While it runs.
+    /// `Some` while the vring is started.
     ring: Option<Ring>,
 }
 
 impl Queue {
-    /// Finds the ring in the memory, and starts it unless it runs.
+    /// Translates the vring's addresses and starts it. A running vring keeps its indexes.
     fn start(&mut self, memory: &Memory, features: u64) -> Result<(), Fault> {
         let addresses = self.addresses.filter(|_| self.size > 0).ok_or(Fault::Request)?;
         let size = self.size;
@@ -180,26 +177,29 @@ impl Queue {
         Ok(())
     }
 
-    /// Has the driver look at a ring that runs. It may have missed an interrupt, after which it asks for no other: frames came before
-    /// there was a way to tell it, or the last switch was killed between a frame and its interrupt.
+    /// Sends an unconditional used buffer notification if the vring is started.
+    ///
+    /// A driver that missed one does not request another. That happens if frames arrived before the call eventfd was
+    /// set, or if the previous switch was killed between delivering a frame and notifying.
     fn tell_anyway(&self) {
         if let (Some(_), Some(call)) = (&self.ring, &self.call) {
             call.tell();
         }
     }
 
-    /// The ring, if frames may pass.
+    /// Returns the virtqueue and its call eventfd if the vring is started and enabled.
     fn running(&mut self) -> Option<(&mut Ring, Option<&Event>)> {
         self.ring.as_mut().filter(|_| self.is_enabled).map(|ring| (ring, self.call.as_ref()))
     }
 }
 
-/// Bytes of the header before each frame. Drivers that are older than the standard have its last field only where it means something.
+/// Returns the size of the virtio-net header. Legacy drivers omit `num_buffers` unless VIRTIO_NET_F_MRG_RXBUF is
+/// negotiated.
 fn header_bytes(features: u64) -> usize {
     if features & (VERSION_1 | MERGED_BUFFERS) != 0 { HEADER_BYTES } else { HEADER_BYTES - 2 }
 }
 
-/// Tells the driver what it got back, if it wants to know.
+/// Sends a used buffer notification if the driver needs one.
 fn tell(ring: &mut Ring, memory: &Memory, call: Option<&Event>) -> Result<(), Fault> {
     if ring.must_tell(memory)?
         && let Some(call) = call
@@ -210,7 +210,7 @@ fn tell(ring: &mut Ring, memory: &Memory, call: Option<&Event>) -> Result<(), Fa
 }
 
 impl Guest {
-    /// One that is connected by a socket, which does not block.
+    /// Creates a back-end on a connected, non-blocking socket.
     pub fn new(stream: UnixStream, reports: Reports) -> Self {
         Self {
             channel: Channel::new(stream),
@@ -223,12 +223,11 @@ impl Guest {
         }
     }
 
-    /// The socket.
     pub fn stream(&self) -> &UnixStream {
         &self.channel.stream
     }
 
-    /// In which form it takes frames now.
+    /// Returns the format in which the guest currently accepts frames.
     pub fn form(&self) -> Form {
         let receives = &self.queues[RECEIVES];
         if receives.ring.is_none() || !receives.is_enabled {
@@ -240,7 +239,7 @@ impl Guest {
         Form::Memory { header_bytes, accepted: Accepted { checksum: has(GUEST_CHECKSUM), tcp4, tcp6, ecn } }
     }
 
-    /// Answers what QEMU has asked for so far.
+    /// Handles the pending vhost-user messages.
     pub fn converse(&mut self) -> Result<(), Fault> {
         for _ in 0..TURN_MESSAGES {
             let Some(Message { header, request, files }) = self.channel.next()? else { break };
@@ -253,7 +252,7 @@ impl Guest {
         Ok(())
     }
 
-    /// Does what a request says. Returns the answer of one that has its own.
+    /// Applies a request, and returns its reply payload if it defines one.
     fn follow(&mut self, request: Request, mut files: Vec<OwnedFd>) -> Result<Option<Vec<u8>>, Fault> {
         let mut file = || files.pop().ok_or(Fault::Descriptors);
         match request {
@@ -285,7 +284,7 @@ impl Guest {
             }
             Request::Size(ring, size) => {
                 if !size.is_power_of_two() || size > ring::MAX_SIZE || self.queues[ring].ring.is_some() {
-                    return Err(Fault::Ring("of an impossible size"));
+                    return Err(Fault::Ring("invalid queue size"));
                 }
                 self.queues[ring].size = size as u16;
             }
@@ -308,7 +307,7 @@ impl Guest {
             }
             Request::Kick(ring) => {
                 let queue = &mut self.queues[ring];
-                // The old one first: epoll may know its descriptor's number.
+                // Deregister the old eventfd first, because the new one may reuse its descriptor number.
                 queue.kick = None;
                 let event = Event::new(file()?)?;
                 queue.kick = Some(Watched::new(event, &self.reports.epoll, self.reports.data[ring])?);
@@ -324,7 +323,8 @@ impl Guest {
         Ok(None)
     }
 
-    /// Takes some of the frames that it sends, each with its header. Whether there may be more.
+    /// Processes one batch from the transmit queue, calling `on_frame` with each header and frame. Returns whether more
+    /// may be pending.
     pub fn take(
         &mut self,
         space: &mut [u8],
@@ -350,13 +350,13 @@ impl Guest {
                 let start = end;
                 end += buffer.length as usize;
                 if buffer.is_writable || end > header_bytes + MAX_FRAME_BYTES {
-                    return Err(Fault::Ring("with a frame that is too long, or not to be read"));
+                    return Err(Fault::Ring("transmit buffer is too long or device-writable"));
                 }
                 self.memory.read(buffer.address, &mut space[start..end])?;
             }
             let (own, frame) = space[..end]
                 .split_at_checked(header_bytes)
-                .ok_or(Fault::Ring("with a frame without header"))?;
+                .ok_or(Fault::Ring("frame is shorter than the virtio-net header"))?;
             let mut header = [0; HEADER_BYTES];
             header[..header_bytes].copy_from_slice(own);
             take(&header, frame);
@@ -368,15 +368,15 @@ impl Guest {
         Ok(has_more)
     }
 
-    /// Has epoll report what it sends once more, after the others' turn.
+    /// Schedules another pass over the transmit queue after the other ports are served.
     pub fn take_later(&self) {
         if let Some(kick) = &self.queues[SENDS].kick {
             kick.again();
         }
     }
 
-    /// Puts frames that wait, with their headers, into its memory for as long as there is room. Returns how many were dropped,
-    /// because no room that it offers is large enough.
+    /// Copies queued frames into the receive queue until it runs out of buffers. Returns the number of frames dropped
+    /// because they cannot fit.
     pub fn put(&mut self, waiting: &mut Outbox) -> Result<u64, Fault> {
         let merges = self.features & MERGED_BUFFERS != 0;
         let has_count = header_bytes(self.features) == HEADER_BYTES;
@@ -394,10 +394,10 @@ impl Guest {
                         tell(ring, &self.memory, call)?;
                         return Ok(dropped);
                     }
-                    // Each time there is one more, or its driver takes them back.
+                    // Each retry must find at least one more buffer, unless the driver moves its index backwards.
                     looks += 1;
                     if looks > ring.size {
-                        return Err(Fault::Ring("whose offers come and go"));
+                        return Err(Fault::Ring("available index moved backwards"));
                     }
                     room = 0;
                     buffers.clear();
@@ -407,7 +407,7 @@ impl Guest {
                 let old = buffers.len();
                 ring.buffers(&self.memory, head, buffers)?;
                 if buffers[old..].iter().any(|buffer| !buffer.is_writable) {
-                    return Err(Fault::Ring("with room that is not to be filled"));
+                    return Err(Fault::Ring("receive buffer is not device-writable"));
                 }
                 room += buffers[old..].iter().map(|buffer| buffer.length as usize).sum::<usize>();
                 offers.push((head, buffers.len()));

@@ -1,4 +1,4 @@
-//! The rings of a guest with any content, without QEMU: for tests with what no driver would write.
+//! Runs the virtqueue code on arbitrary guest memory without QEMU, for fuzzing and tests.
 
 use super::{
     EVENTS, FEATURES, Fault, Guest, MERGED_BUFFERS, RECEIVES, Reports, SENDS, VERSION_1, memory::Memory,
@@ -8,21 +8,23 @@ use crate::{frame::MAX_FRAME_BYTES, offload::HEADER_BYTES, outbox::Outbox, switc
 use rustix::event::epoll;
 use std::{os::unix::net::UnixStream, sync::Arc};
 
-/// Entries of each ring.
+/// The size of both virtqueues.
 pub const RING_SIZE: u16 = 8;
-/// Where the guest has the three parts of its rings, the received frames' first: descriptors, offers, and what it gets back.
+/// Guest addresses of the descriptor table, available ring and used ring, first for the receive queue and then for the
+/// transmit queue.
 pub const RINGS: [[u64; 3]; 2] = [[0, 0x80, 0xa0], [0x100, 0x180, 0x1a0]];
-/// Bytes of its memory.
+/// The size of guest memory.
 pub const MEMORY_BYTES: usize = 1 << 18;
 
-/// Frames with their headers.
+/// Frames with their virtio-net headers.
 pub type Frames = Vec<([u8; HEADER_BYTES], Vec<u8>)>;
 
-/// Sends back to a guest what it sends. Its memory begins with `content`, and is zero behind it. Returns what it has sent, and its memory
-/// afterwards.
+/// Loops a guest's transmitted frames back to its receive queue. Guest memory is `content` followed by zeros.
+///
+/// Returns the transmitted frames and the final memory contents.
 ///
 /// # Errors
-/// The fault for which its connection would end.
+/// Returns the error that would close the connection.
 pub fn rehearse(content: &[u8], has_all_features: bool) -> Result<(Frames, Vec<u8>), Fault> {
     let epoll = Arc::new(epoll::create(epoll::CreateFlags::CLOEXEC).map_err(std::io::Error::from)?);
     let (stream, _qemu) = UnixStream::pair()?;
@@ -40,7 +42,7 @@ pub fn rehearse(content: &[u8], has_all_features: bool) -> Result<(Frames, Vec<u
     }
     let Form::Memory { header_bytes, .. } = guest.form() else { return Ok((Frames::new(), Vec::new())) };
     let (mut space, mut frames, mut waiting) = (vec![0; 2 * MAX_FRAME_BYTES], Vec::new(), Outbox::default());
-    // More turns than offers: a guest that offers without end would be seen here.
+    // More batches than the queue has entries, to expose a guest that transmits endlessly.
     for _ in 0..=RING_SIZE {
         guest.take(&mut space, |header, frame| {
             let whole = [&header[..header_bytes], frame].concat();
@@ -59,7 +61,7 @@ pub fn rehearse(content: &[u8], has_all_features: bool) -> Result<(Frames, Vec<u
 mod tests {
     use super::*;
 
-    /// A guest that offers as many buffers of this size as it can, and sends this frame by its last descriptors.
+    /// Builds guest memory with a full receive queue of `buffer_size`-byte buffers, and `frame` in the transmit queue.
     fn guest(room: u32, frame: &[u8]) -> Vec<u8> {
         let mut memory = vec![0; 0x8000];
         let mut describe = |ring: usize, number: usize, address: u64, length: u32, flags: u16| {
@@ -88,7 +90,7 @@ mod tests {
             let first = room as usize - HEADER_BYTES;
             assert_eq!(memory[0x1000 + HEADER_BYTES..][..first.min(1000)], frame[..first.min(1000)]);
         }
-        // No room is enough, or only one buffer may be filled, and its header is shorter.
+        // The frame is dropped if all buffers together are too small, or if it needs several and merging is disabled.
         assert_eq!(used(&rehearse(&guest(126, &frame), true).unwrap().1), 0);
         assert_eq!(used(&rehearse(&guest(300, &frame), false).unwrap().1), 0);
         let (_, memory) = rehearse(&guest(1024, &frame), false).unwrap();

@@ -1,7 +1,7 @@
-//! A ring of buffers in a machine's memory (virtio 1.2, 2.7: a split virtqueue). Its driver, in the guest, offers buffers, and gets
-//! them back when they have been read or filled.
+//! The device side of a split virtqueue (virtio 1.2, 2.7).
 //!
-//! The crate `virtio-queue` is not used: it gives buffers back one by one, and a frame in several of them must come at once.
+//! The `virtio-queue` crate is not used because it publishes used buffers one at a time, and a frame that spans several
+//! buffers must be published atomically.
 
 use super::{Fault, memory::Memory};
 use std::{
@@ -9,63 +9,60 @@ use std::{
     sync::atomic::{Ordering, fence},
 };
 
-/// Flags of a descriptor: another one follows; it is for writing; it is a table of descriptors.
+/// Descriptor flags (2.7.5).
 const NEXT: u16 = 1;
 const WRITE: u16 = 2;
 const INDIRECT: u16 = 4;
-/// Bytes of a descriptor.
+/// Size of `struct virtq_desc`.
 const DESCRIPTOR_BYTES: usize = 16;
-/// Bytes of an entry of what the driver gets back: a number and a length.
+/// Size of `struct virtq_used_elem`.
 const USED_BYTES: usize = 8;
-/// In the driver's flags: it need not be told.
+/// Available ring flag: the driver does not need used buffer notifications.
 const NO_CALLS: u16 = 1;
-/// Entries of the largest ring that QEMU gives a network card.
+/// The largest queue size that QEMU allows for virtio-net.
 pub const MAX_SIZE: u32 = 1024;
 
-/// A ring that runs. Addresses are the guest's.
+/// A started virtqueue. Addresses are guest physical addresses.
 #[derive(Debug)]
 pub struct Ring {
-    /// Number of entries, a power of two.
+    /// The queue size, a power of two.
     pub size: u16,
-    /// The descriptors.
     pub descriptors: u64,
-    /// What the driver offers: flags, an index, the numbers of descriptors, and which entry it waits for.
+    /// `struct virtq_avail`: `flags`, `idx`, `ring` and `used_event`.
     pub available: u64,
-    /// What it gets back: flags, an index, entries, and which offer is waited for.
+    /// `struct virtq_used`: `flags`, `idx`, `ring` and `avail_event`.
     pub used: u64,
-    /// The address of that for the log, if writes to it are logged.
+    /// The used ring's address in the dirty log, if writes to it are logged.
     pub log: Option<u64>,
-    /// Whether both say what they wait for.
+    /// VIRTIO_F_EVENT_IDX is negotiated.
     pub has_events: bool,
-    /// Index of the next offer. Indexes count on and start over at 65536.
+    /// The next index to read from the available ring. Indexes wrap at 65536.
     pub next: u16,
-    /// Index behind the last offer that has been seen.
+    /// The last value read from the available ring's `idx`.
     pub seen: u16,
-    /// Index of the next entry to give back.
+    /// The next index to write in the used ring.
     pub done: u16,
-    /// The same when the driver was last told.
+    /// The value of `next_used` at the last notification check.
     pub told: u16,
 }
 
-/// A piece of the guest's memory.
+/// The guest memory that one descriptor refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Buffer {
-    /// Its address.
     pub address: u64,
-    /// Its bytes.
     pub length: u32,
-    /// Whether it is to be filled; else it is to be read.
+    /// Device-writable, as opposed to device-readable.
     pub is_writable: bool,
 }
 
 impl Ring {
-    /// Bytes of the three parts of a ring with so many entries.
+    /// Returns the sizes of the descriptor table, available ring and used ring for a queue size.
     pub fn parts(size: u16) -> [usize; 3] {
         let size = usize::from(size);
         [size * DESCRIPTOR_BYTES, 6 + 2 * size, 6 + USED_BYTES * size]
     }
 
-    /// Takes the next offer: the number of its first descriptor.
+    /// Takes the next available descriptor chain and returns its head index.
     pub fn take(&mut self, memory: &Memory) -> Result<Option<u16>, Fault> {
         if self.next == self.seen {
             self.look(memory)?;
@@ -75,10 +72,10 @@ impl Ring {
         }
         let head = memory.load(self.available + 4 + 2 * u64::from(self.next % self.size))?;
         self.next = self.next.wrapping_add(1);
-        if head < self.size { Ok(Some(head)) } else { Err(Fault::Ring("with a descriptor that it lacks")) }
+        if head < self.size { Ok(Some(head)) } else { Err(Fault::Ring("descriptor index out of range")) }
     }
 
-    /// Leaves the last so many offers for later.
+    /// Returns the last `count` popped chains to the available ring.
     pub fn leave(&mut self, offers: usize) {
         self.next = self.next.wrapping_sub(offers as u16);
     }
@@ -86,10 +83,11 @@ impl Ring {
     fn look(&mut self, memory: &Memory) -> Result<(), Fault> {
         self.seen = memory.load(self.available + 2)?;
         let offers = self.seen.wrapping_sub(self.next);
-        if offers <= self.size { Ok(()) } else { Err(Fault::Ring("with more offers than entries")) }
+        if offers <= self.size { Ok(()) } else { Err(Fault::Ring("available index exceeds the queue size")) }
     }
 
-    /// Adds the buffers of an offer. All buffers of a frame are no more than the ring has entries.
+    /// Appends the buffers of the descriptor chain at `head`. One frame may use at most as many buffers as the queue
+    /// size.
     pub fn buffers(&self, memory: &Memory, head: u16, buffers: &mut Vec<Buffer>) -> Result<(), Fault> {
         let (mut table, mut entries, mut number) = (self.descriptors, u32::from(self.size), u32::from(head));
         let mut is_indirect = false;
@@ -105,7 +103,7 @@ impl Ring {
                     || length == 0
                     || length % DESCRIPTOR_BYTES as u32 != 0
                 {
-                    return Err(Fault::Ring("with a malformed table of descriptors"));
+                    return Err(Fault::Ring("invalid indirect descriptor table"));
                 }
                 (table, entries, number) = (address, length / DESCRIPTOR_BYTES as u32, 0);
                 continue;
@@ -116,13 +114,14 @@ impl Ring {
             }
             number = next.into();
             if number >= entries {
-                return Err(Fault::Ring("with a descriptor that it lacks"));
+                return Err(Fault::Ring("descriptor index out of range"));
             }
         }
-        Err(Fault::Ring("with too many descriptors for a frame"))
+        Err(Fault::Ring("too many descriptors for one frame"))
     }
 
-    /// Gives buffers back, of which so many bytes were filled. The driver sees it after [`Ring::show`].
+    /// Adds a chain to the used ring with `filled` bytes written. The driver sees it after
+    /// [`Virtqueue::advance_used_idx`].
     pub fn give(&mut self, memory: &Memory, head: u16, filled: usize) -> Result<(), Fault> {
         let entry = [u32::from(head), filled as u32].map(u32::to_le_bytes);
         self.write_used(
@@ -134,7 +133,7 @@ impl Ring {
         Ok(())
     }
 
-    /// Lets the driver see what it got back.
+    /// Publishes the added entries by updating the used ring's `idx`.
     pub fn show(&self, memory: &Memory) -> Result<(), Fault> {
         memory.store(self.used + 2, self.done)?;
         self.note(memory, 2, 2)
@@ -149,13 +148,13 @@ impl Ring {
         self.log.map_or(Ok(()), |log| memory.note(log.wrapping_add(at), bytes))
     }
 
-    /// Whether the driver wants to be told of what it got back since it was last told.
+    /// Returns whether the driver needs a used buffer notification for the entries added since the last call (2.7.7).
     pub fn must_tell(&mut self, memory: &Memory) -> Result<bool, Fault> {
         let old = mem::replace(&mut self.told, self.done);
         if old == self.done {
             return Ok(false);
         }
-        // What it waits for is read after it can see what it got.
+        // The used index must be visible to the driver before its suppression state is read.
         fence(Ordering::SeqCst);
         if !self.has_events {
             return Ok(memory.load(self.available)? & NO_CALLS == 0);
@@ -164,13 +163,13 @@ impl Ring {
         Ok(self.done.wrapping_sub(awaited).wrapping_sub(1) < self.done.wrapping_sub(old))
     }
 
-    /// Has the driver tell of the next offer behind those that were seen. Whether there is one already.
+    /// Requests a kick for the next available buffer (2.7.10). Returns whether new buffers have already arrived.
     pub fn wait(&mut self, memory: &Memory) -> Result<bool, Fault> {
         if self.has_events {
             let at = 4 + USED_BYTES as u64 * u64::from(self.size);
             memory.store(self.used + at, self.seen)?;
             self.note(memory, at, 2)?;
-            // It may have looked before.
+            // Check again after the store, since the driver may have read the old `avail_event`.
             fence(Ordering::SeqCst);
         }
         let seen = self.seen;

@@ -1,4 +1,4 @@
-//! Somebody for QEMU to talk to while there is no switch: it does not start before somebody has connected to its interfaces.
+//! A placeholder vhost-user back-end for when no switch is running. QEMU does not start until a back-end has connected.
 
 use super::{Guest, Reports};
 use crate::peer;
@@ -12,7 +12,7 @@ use std::{
     thread::{self, JoinHandle},
 };
 
-/// A connection to a machine that carries nothing. It ends with this; a switch can connect then.
+/// Answers vhost-user messages but forwards no frames. Dropping it disconnects, so that a real switch can connect.
 #[derive(Debug)]
 pub struct StandIn {
     stream: UnixStream,
@@ -20,24 +20,21 @@ pub struct StandIn {
 }
 
 impl StandIn {
-    /// Connects to a machine that listens.
-    ///
-    /// # Errors
-    /// No machine does so there.
+    /// Connects to the machine that listens at `machine`.
     pub fn connect(machine: &Path) -> io::Result<Self> {
         let stream = peer::reach(machine)?;
         let own = stream.try_clone()?;
         let epoll = Arc::new(epoll::create(epoll::CreateFlags::CLOEXEC)?);
-        // Nobody looks at what the guest sends.
+        // This epoll instance is never polled, so kicks are ignored.
         let reports = Reports { epoll, data: [0; 2] };
         let mut guest = Guest::new(stream, reports);
         let converse = move || {
             while guest.converse().is_ok() {
-                // Signals end it, too.
+                // Being interrupted by a signal is harmless.
                 let _ = poll(&mut [PollFd::new(guest.stream(), PollFlags::IN)], None);
             }
         };
-        let thread = Some(thread::Builder::new().name("stand-in".to_owned()).spawn(converse)?);
+        let thread = Some(thread::Builder::new().name("vhost-null".to_owned()).spawn(converse)?);
         Ok(Self { stream: own, thread })
     }
 }

@@ -1,4 +1,5 @@
-//! QEMU's end of the vhost-user protocol, after its specification. That of the crate `vhost` would change the features of what ships.
+//! A vhost-user front-end written from the specification. Depending on the `vhost` crate would change the Cargo
+//! features of the shipped binaries.
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use std::{
@@ -9,14 +10,14 @@ use std::{
     },
 };
 
-/// Of a message: the version, and that its sender wants an answer where there is none usually.
+/// Header flags.
 const VERSION: u32 = 1;
 const NEEDS_REPLY: u32 = 1 << 3;
-/// Features of the protocol: a log by descriptor, and answers to everything.
+/// Protocol feature bits.
 const LOG_SHMFD: u64 = 1 << 1;
 const REPLY_ACK: u64 = 1 << 3;
 
-/// Numbers of messages.
+/// Request codes.
 #[derive(Debug, Clone, Copy)]
 enum Message {
     GetFeatures = 1,
@@ -35,16 +36,16 @@ enum Message {
     SetVringEnable = 18,
 }
 
-/// A part of the guest's memory.
+/// A region of guest memory.
 pub struct Region<'f> {
-    /// Its addresses: the guest's, and ours.
+    /// The guest physical address.
     pub guest: u64,
     pub ours: u64,
     pub bytes: u64,
     pub file: BorrowedFd<'f>,
 }
 
-/// Where a ring is, by our addresses; `log` is the guest's.
+/// Vring addresses in this process. `log` is a guest address.
 pub struct Addresses {
     pub descriptors: u64,
     pub available: u64,
@@ -55,7 +56,7 @@ pub struct Addresses {
 pub struct Frontend(pub UnixStream);
 
 impl Frontend {
-    /// Agrees on features, and on answers to everything.
+    /// Negotiates `features` and the REPLY_ACK and LOG_SHMFD protocol features.
     pub fn negotiate(&self, features: u64) {
         self.send(Message::SetOwner, 0, &[], None).unwrap();
         assert_eq!(self.ask(Message::GetFeatures, &[]).unwrap() & features, features);
@@ -90,7 +91,7 @@ impl Frontend {
         self.tell(Message::SetVringBase, &words(&[ring, next]), None)
     }
 
-    /// Stops a ring; gives where it was.
+    /// Stops a vring and returns its next available index.
     pub fn ring_base(&self, ring: u32) -> io::Result<u64> {
         Ok(self.ask(Message::GetVringBase, &words(&[ring, 0]))? >> 32)
     }
@@ -119,7 +120,7 @@ impl Frontend {
         self.send(message, NEEDS_REPLY, body, file)?;
         match self.answer()? {
             0 => Ok(()),
-            code => Err(io::Error::other(format!("{message:?} is refused: {code}"))),
+            code => Err(io::Error::other(format!("{message:?} failed with code {code}"))),
         }
     }
 
@@ -150,7 +151,7 @@ impl Frontend {
     fn answer(&self) -> io::Result<u64> {
         let (mut header, mut body) = ([0; 12], [0; 8]);
         (&self.0).read_exact(&mut header)?;
-        assert_eq!(header[8..], 8u32.to_le_bytes(), "an answer has one number, or two halves");
+        assert_eq!(header[8..], 8u32.to_le_bytes(), "expected an 8-byte reply payload");
         (&self.0).read_exact(&mut body)?;
         Ok(u64::from_le_bytes(body))
     }

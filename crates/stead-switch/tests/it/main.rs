@@ -1,4 +1,4 @@
-//! A switch on real sockets, and machines that are sockets, too. Without root.
+//! Tests a switch on real sockets, with plain sockets in place of machines. Does not need root.
 
 mod frontend;
 mod memory;
@@ -27,7 +27,7 @@ use stead_switch::{
 };
 use stead_testkit::wait::{SOON, eventually};
 
-/// A running switch, which ends with this.
+/// A running switch. It stops on drop.
 struct Running {
     dir: tempfile::TempDir,
     stop: Stopper,
@@ -48,7 +48,7 @@ impl Running {
         self.dir.path().join("lan")
     }
 
-    /// A machine that is plugged in.
+    /// Connects a new machine.
     fn machine(&self) -> Machine {
         let stream = UnixStream::connect(self.socket()).unwrap();
         stream.set_read_timeout(Some(SOON)).unwrap();
@@ -70,7 +70,7 @@ impl Drop for Running {
     fn drop(&mut self) {
         self.stop.stop();
         self.thread.take().unwrap().join().unwrap().unwrap();
-        assert_eq!(fs::read_dir(self.dir.path()).unwrap().count(), 0, "files are left");
+        assert_eq!(fs::read_dir(self.dir.path()).unwrap().count(), 0, "the switch left files behind");
     }
 }
 
@@ -91,7 +91,7 @@ impl Machine {
     }
 }
 
-/// A frame between the machines with these numbers; 0 is everybody.
+/// Builds a frame between the machines with the given numbers. 0 is the broadcast address.
 fn frame(from: u8, to: u8, content: &[u8]) -> Vec<u8> {
     let address = |n| if n == 0 { [0xff; 6] } else { [2, 0, 0, 0, 0, n] };
     [&address(to)[..], &address(from), &[0x08, 0x00], content].concat()
@@ -104,14 +104,14 @@ fn frames_of_all_sizes_find_their_way() {
     let hello = frame(1, 0, b"hello");
     a.sends(&hello);
     assert_eq!([b.gets(), c.gets()], [hello.clone(), hello]);
-    // The longest frame, in a stream that is cut anywhere.
+    // Send a maximum-size frame in arbitrary chunks.
     let long = frame(2, 1, &vec![7; MAX_FRAME_BYTES - 14]);
     let stream = [&announced(&long)[..], &long].concat();
     for piece in stream.chunks(9973) {
         b.0.write_all(piece).unwrap();
     }
     assert_eq!(a.gets(), long);
-    // That was not for the third, who gets this next.
+    // The third machine did not get the unicast frame, so this is its next one.
     let tagged =
         [&[0xff; 6][..], &[2, 0, 0, 0, 0, 1], &[0x81, 0x00, 0x00, 0x2a, 0x08, 0x00], b"in VLAN 42"].concat();
     a.sends(&tagged);
@@ -130,19 +130,19 @@ fn frames_of_all_sizes_find_their_way() {
 fn a_machine_that_talks_nonsense_harms_only_itself() {
     let switch = Running::new(3);
     let [mut a, mut b, mut bad] = [(); 3].map(|()| switch.machine());
-    // What it said before counts.
+    // Frames before the malformed data are still delivered.
     bad.sends(&frame(3, 0, b"last words"));
     bad.0.write_all(&[0xff; 8]).unwrap();
     assert_eq!(a.gets(), frame(3, 0, b"last words"));
     assert_eq!(bad.0.read(&mut [0]).unwrap_or(0), 0);
     let event = switch.events.recv_timeout(SOON).unwrap();
     assert!(
-        event.to_string().starts_with("port 3: disconnected, because a frame of 4294967295 bytes"),
+        event.to_string().starts_with("port 3: disconnected: frame length 4294967295"),
         "{event}"
     );
     a.sends(&frame(1, 0, b"still here"));
     assert_eq!([b.gets(), b.gets()], [frame(3, 0, b"last words"), frame(1, 0, b"still here")]);
-    // Its port is free, and one machine more finds none.
+    // The port is free again. After that the switch is full.
     let _third = switch.machine();
     let mut fourth = UnixStream::connect(switch.socket()).unwrap();
     assert!(matches!(switch.events.recv_timeout(SOON).unwrap(), Event::NoPort(_)));
@@ -160,7 +160,7 @@ fn a_machine_that_does_not_read_holds_nobody_up() {
     }
     let to = &switch.status().ports[2].to;
     assert!(to.dropped > 0 && to.frames + to.dropped == 3000, "{to:?}");
-    // What waited for it is whole.
+    // The queued frames are intact.
     for _ in 0..to.frames {
         assert_eq!(deaf.gets().len(), 1500);
     }
@@ -189,7 +189,7 @@ fn faults_begin_and_end_while_machines_talk() {
     assert!(one_way >= Duration::from_millis(30), "{one_way:?}");
     let ports = switch.status().ports;
     assert_eq!((ports[0].from.faults.delay_us, ports[0].to.faults.delay_us), (30_000, 0));
-    // A link that is down keeps its machine, and works again.
+    // Taking a link down does not disconnect the machine.
     switch.fault(1, &[], Change { clear: true, down: Some(true), ..Change::default() });
     a.sends(&frame(1, 0, b"lost"));
     eventually("the frame is lost", || switch.status().ports[0].from.lost == 1);
@@ -205,7 +205,7 @@ fn the_same_seed_loses_the_same_frames() {
         let [mut a, mut b] = [(); 2].map(|()| switch.machine());
         switch.fault(2, &[Direction::To], Change { loss_percent: Some(50.0), ..Change::default() });
         (0..100).for_each(|n| a.sends(&frame(1, 0, &[n])));
-        eventually("all have come in", || switch.status().ports[0].from.frames == 100);
+        eventually("all frames are received", || switch.status().ports[0].from.frames == 100);
         (0..switch.status().ports[1].to.frames).map(|_| b.gets()[14]).collect::<Vec<u8>>()
     };
     let first = survivors();
@@ -223,14 +223,14 @@ fn only_what_is_dead_is_replaced() {
     let error = bind(&switch.socket());
     assert!(matches!(error, SwitchError::Runs(_)) && error.is_bad_input(), "{error:?}");
     switch.status();
-    // What was left by a switch that was killed: sockets without a listener, and a lock that nobody holds.
+    // A killed switch leaves sockets without a listener and an unlocked lock file.
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lan");
     drop((UnixListener::bind(&path).unwrap(), UnixListener::bind(socket_of(&path)).unwrap()));
     fs::write(dir.path().join("lan.lock"), "").unwrap();
     drop(Server::bind(&path, Options { size: 2, seed: None }).unwrap());
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
-    // Another program's socket and a file stay.
+    // Another process's socket and a regular file are left alone.
     let other = UnixListener::bind(&path).unwrap();
     assert!(matches!(bind(&path), SwitchError::Taken(_)));
     let file = dir.path().join("file");

@@ -1,4 +1,4 @@
-//! Machines whose memory the switch uses. Their driver is here.
+//! Tests vhost-user ports with a simulated virtio-net driver.
 
 use crate::{
     Running, frame,
@@ -26,13 +26,13 @@ use stead_testkit::wait::{SOON, eventually};
 use vm_memory::{Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion};
 
 const MEMORY_BYTES: usize = 16 << 20;
-/// Where the guest has its memory: not at 0, so that its addresses are nobody else's.
+/// Guest memory starts at a non-zero address, so that confusing address spaces fails the tests.
 const BASE: u64 = 1 << 20;
 const SIZE: u16 = 64;
-/// Of each buffer for received frames.
+/// Size of each receive buffer.
 const ROOM_BYTES: u32 = 2048;
 const HEADER_BYTES: usize = 12;
-/// Features: checksums and large segments both ways, merged buffers, events, indirect descriptors.
+/// Feature bits: checksum offload and TSO in both directions.
 const OFFLOADS: u64 = 1 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 11 | 1 << 12;
 const DEVICE: u64 = 1 << 15 | 1 << 28 | 1 << 29 | 1 << 32;
 const PROTOCOL: u64 = 1 << 30;
@@ -45,21 +45,21 @@ fn shared(bytes: usize, seals: SealFlags) -> File {
     File::from(file)
 }
 
-/// A machine with a driver, as far as the switch can tell.
+/// A simulated machine and its driver.
 struct Guest {
     frontend: Frontend,
     memory: GuestMemoryMmap,
     features: u64,
     kicks: [File; 2],
     calls: [File; 2],
-    /// Next entries: offered to receive, offered to send, got back of what is received.
+    /// The next available index of the receive and transmit queues.
     offered: [u16; 2],
     taken: u16,
-    /// Whom the switch lets know of its end.
+    /// The control connection, which the switch closes when it disconnects this machine.
     asker: UnixStream,
 }
 
-/// Where the parts of a ring are: descriptors, offers, what comes back.
+/// Returns the addresses of a virtqueue's descriptor table, available ring and used ring.
 fn ring(number: usize) -> [GuestAddress; 3] {
     [0x0000, 0x4000, 0x8000].map(|part| GuestAddress(BASE + 0x10000 * number as u64 + part))
 }
@@ -106,7 +106,7 @@ impl Guest {
         })
     }
 
-    /// Brings the driver up.
+    /// Starts both virtqueues and fills the receive queue.
     fn start(&mut self) {
         self.share_memory().unwrap();
         for number in 0..2 {
@@ -161,7 +161,7 @@ impl Guest {
         self.offer(0, head);
     }
 
-    /// Sends a frame in three buffers, by way of a table.
+    /// Sends a frame in three buffers through an indirect descriptor table.
     fn sends(&mut self, header: &[u8; HEADER_BYTES], frame: &[u8]) {
         let (table, data) = (GuestAddress(BASE + (4 << 20)), BASE + (5 << 20));
         self.memory.write_slice(&[header, frame].concat(), GuestAddress(data)).unwrap();
@@ -186,12 +186,12 @@ impl Guest {
         self.kick(1);
         let used = GuestAddress(ring(1)[2].0 + 2);
         let offered = self.offered[1];
-        eventually("the frame is taken", || {
+        eventually("the switch consumes the frame", || {
             self.memory.load::<u16>(used, Ordering::Acquire).unwrap() == offered
         });
     }
 
-    /// The next frame, with its header, out of as many buffers as that counts.
+    /// Receives the next frame and its header, reassembled from `num_buffers` buffers.
     #[track_caller]
     fn gets(&mut self) -> ([u8; HEADER_BYTES], Vec<u8>) {
         let (mut bytes, mut buffers, mut left) = (Vec::new(), 0, 1);
@@ -200,8 +200,8 @@ impl Guest {
             let until = Instant::now() + SOON;
             while self.memory.load::<u16>(GuestAddress(used.0 + 2), Ordering::Acquire).unwrap() == self.taken
             {
-                // All buffers of a frame come at once.
-                assert!(buffers == 0 && Instant::now() < until, "nothing arrives");
+                // All buffers of a frame must be published together.
+                assert!(buffers == 0 && Instant::now() < until, "no complete frame arrived");
                 std::thread::sleep(Duration::from_micros(100));
             }
             let entry = GuestAddress(used.0 + 4 + 8 * u64::from(self.taken % SIZE));
@@ -215,7 +215,7 @@ impl Guest {
             (buffers, left, self.taken) = (buffers + 1, left - 1, self.taken.wrapping_add(1));
             self.offer_room(head as u16);
         }
-        // The driver waits for its next frame.
+        // Set `used_event` to request a notification for the next frame.
         self.memory.write_obj(self.taken, GuestAddress(ring(0)[1].0 + 4 + 2 * u64::from(SIZE))).unwrap();
         self.kick(0);
         let frame = bytes.split_off(HEADER_BYTES);
@@ -223,7 +223,7 @@ impl Guest {
     }
 }
 
-/// TCP over IPv4 with this much data, as a guest leaves it to its card.
+/// Builds an IPv4 TSO frame with `data` bytes of payload.
 fn large(from: u8, to: u8, data: usize) -> ([u8; HEADER_BYTES], Vec<u8>) {
     let length = (40 + data) as u16;
     let [high, low] = length.to_be_bytes();
@@ -236,7 +236,8 @@ fn large(from: u8, to: u8, data: usize) -> ([u8; HEADER_BYTES], Vec<u8>) {
     (header, frame(from, to, &[&ip[..], &tcp, &data].concat()))
 }
 
-/// It may wait for one that the last switch did not live to send, or that was due before QEMU said how to send it.
+/// The driver may be waiting for a notification that a killed switch never sent, or that was due before the call
+/// eventfd was set.
 #[test]
 fn a_driver_gets_an_interrupt_when_its_rings_are_taken_over() {
     let switch = Running::new(4);
@@ -256,7 +257,7 @@ fn much_data_stay_whole_between_machines_that_can_take_them() {
     let mut old = switch.machine();
     a.start();
     b.start();
-    // Everybody learns where 2 is.
+    // Let the switch learn the address of machine 2.
     b.sends(&[0; HEADER_BYTES], &frame(2, 0, b"here"));
     assert_eq!((a.gets().1, old.gets()), (frame(2, 0, b"here"), frame(2, 0, b"here")));
     let (header, sent) = large(1, 2, 60_000);
@@ -266,7 +267,7 @@ fn much_data_stay_whole_between_machines_that_can_take_them() {
         assert_eq!((&got_header[..10], got == sent), (&header[..10], true));
         assert_eq!(usize::from(got_header[10]), (HEADER_BYTES + sent.len()).div_ceil(ROOM_BYTES as usize));
     }
-    // For everybody else they are packets, and so they are counted.
+    // Counters count segments, and machines without offloads receive segments.
     let packets = 60_000_usize.div_ceil(1460);
     let count = switch.status().ports[1].to.frames;
     assert_eq!(count, 5 * packets as u64);
@@ -279,7 +280,7 @@ fn much_data_stay_whole_between_machines_that_can_take_them() {
         data.extend(&packet[54..]);
     }
     assert_eq!(data, sent[54..]);
-    // So they are on a link with faults.
+    // A link with faults also segments frames.
     b.gets();
     let slow = Change { delay_us: Some(1000), ..Change::default() };
     switch.fault(2, &[Direction::To], slow);
@@ -325,13 +326,13 @@ fn what_is_written_to_is_logged() {
     };
     a.sends(&[0; HEADER_BYTES], &frame(1, 0, b"logged"));
     b.gets();
-    // A page is logged after it is written. The switch answers when it is through with the frame.
+    // Pages are logged after they are written. A status request returns only once the switch has finished the frame.
     switch.status();
-    // The second buffer, and both rings: the switch says there what it waits for, too.
+    // Expect the second buffer and both used rings, where the switch also writes `avail_event`.
     let mut expected = vec![Guest::room(1) >> 12, ring(0)[2].0 >> 12, ring(1)[2].0 >> 12];
     expected.sort_unstable();
     assert_eq!(pages(), expected);
-    // A stopped ring goes on where it was, as when a machine has been saved.
+    // A stopped vring resumes at its saved index, as after a suspend.
     assert_eq!(b.frontend.ring_base(0).unwrap(), 2);
     a.sends(&[0; HEADER_BYTES], &frame(1, 0, b"missed"));
     b.frontend.set_ring_base(0, 2).unwrap();
@@ -347,19 +348,19 @@ fn a_guest_that_writes_nonsense_harms_only_itself() {
     let mut disconnected = |guest: Guest, why: &str| {
         let event = switch.events.recv_timeout(SOON).unwrap();
         assert!(event.to_string().contains(why), "{event}");
-        // Whoever had it connected sees that.
+        // The client that requested the plug sees the disconnect.
         guest.asker.set_read_timeout(Some(SOON)).unwrap();
         assert_eq!((&guest.asker).read(&mut [0]).unwrap(), 0);
         a.sends(&frame(1, 0, b"still here"));
         assert_eq!(b.gets(), frame(1, 0, b"still here"));
     };
     let nonsense = [
-        // A descriptor that follows itself, one outside the memory, and a table in a table.
+        // A descriptor loop, an address outside guest memory, and a nested indirect table.
         (BASE, 10, 1, "too many descriptors"),
-        (7, 10, 0, "outside the memory"),
-        (ring(1)[0].0, 16, 4, "malformed table"),
-        (BASE, 10, 2, "not to be read"),
-        (BASE, 11, 0, "without header"),
+        (7, 10, 0, "outside guest memory"),
+        (ring(1)[0].0, 16, 4, "invalid indirect descriptor table"),
+        (BASE, 10, 2, "device-writable"),
+        (BASE, 11, 0, "shorter than the virtio-net header"),
     ];
     for (address, length, flags, why) in nonsense {
         let mut guest = Guest::new(&switch, 0);
@@ -374,8 +375,8 @@ fn a_guest_that_writes_nonsense_harms_only_itself() {
     guest.offered[1] = 1000;
     guest.offer(1, 0);
     guest.kick(1);
-    disconnected(guest, "more offers than entries");
-    // Memory that could be taken away would end the switch.
+    disconnected(guest, "available index exceeds the queue size");
+    // Memory that can shrink could crash the switch.
     let guest = Guest::with(&switch, 0, shared(MEMORY_BYTES, SealFlags::GROW));
     assert!(guest.share_memory().is_err());
     disconnected(guest, "sealed against shrinking");
@@ -391,9 +392,9 @@ fn half_a_message_holds_nobody_up() {
     let _asker = control::plug(&switch.socket(), &socket, Transport::VhostUser).unwrap();
     let (mut qemu, _) = listener.accept().unwrap();
     switch.events.recv_timeout(SOON).unwrap();
-    // No port is left, and who would wait for one without end hears of it.
+    // With no free port the request is rejected, so QEMU does not wait forever.
     let refused = control::plug(&switch.socket(), &socket, Transport::VhostUser).unwrap_err();
-    assert!(refused.to_string().contains("no port"), "{refused}");
+    assert!(refused.to_string().contains("no free port"), "{refused}");
     let request = [1u32, 1, 0].map(u32::to_le_bytes).concat();
     qemu.write_all(&request[..5]).unwrap();
     a.sends(&frame(1, 0, b"hello"));
@@ -403,10 +404,10 @@ fn half_a_message_holds_nobody_up() {
     qemu.set_read_timeout(Some(SOON)).unwrap();
     qemu.read_exact(&mut answer).unwrap();
     assert_eq!(answer[..12], [1u32, 5, 8].map(u32::to_le_bytes).concat());
-    // One who asks without end, and reads no answer.
+    // Send requests endlessly without reading the replies.
     qemu.set_nonblocking(true).unwrap();
-    eventually("it is disconnected", || {
+    eventually("the switch disconnects the front-end", || {
         let _ = qemu.write(&request.repeat(1000));
-        switch.events.try_recv().is_ok_and(|event| event.to_string().contains("does not read the answers"))
+        switch.events.try_recv().is_ok_and(|event| event.to_string().contains("not reading vhost-user replies"))
     });
 }

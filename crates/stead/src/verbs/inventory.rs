@@ -1,4 +1,4 @@
-//! `stead inventory`: clusters as Ansible sees them.
+//! `stead inventory`: prints clusters as an Ansible dynamic inventory.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -12,21 +12,22 @@ use stead_cluster::status::{self, ClusterStatus, Part};
 use stead_incus::Dialect;
 use stead_model::ClusterName;
 
-/// Group of all instances of Incus and LXD.
+/// The group that contains all Incus and LXD instances.
 const INSTANCES: &str = "instances";
 
-/// Print clusters as a dynamic inventory for Ansible: nodes, and instances of Incus and LXD.
+/// Print an Ansible dynamic inventory of nodes and Incus or LXD instances.
 ///
-/// Ansible wants a program that it can run: put `exec stead inventory "$@"` into an executable file and give it that with `-i`.
-/// Hosts are NODE.CLUSTER and INSTANCE.CLUSTER; groups are clusters, engines, control_plane, worker, nodes and instances.
+/// Ansible needs an executable: put `exec stead inventory "$@"` in a script and pass that script with `-i`. Hosts are
+/// named NODE.CLUSTER and INSTANCE.CLUSTER. There is a group for each cluster and engine, plus control_plane, worker,
+/// nodes and instances.
 #[derive(Debug, Args)]
 pub struct Inventory {
-    /// Only this cluster.
+    /// Include only this cluster.
     cluster: Option<ClusterName>,
-    /// Print all hosts, as Ansible asks for them (the default).
+    /// Print all hosts and groups (the default).
     #[arg(long, conflicts_with = "host")]
     list: bool,
-    /// Print the variables of one host, as Ansible asks for them.
+    /// Print the variables of one host.
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
 }
@@ -50,7 +51,7 @@ impl Run for Inventory {
     }
 }
 
-/// Hosts with their variables, and the groups that they are in.
+/// The hosts of an inventory, with their variables and groups.
 #[derive(Debug, Default)]
 struct Hosts {
     variables: BTreeMap<String, Value>,
@@ -72,7 +73,7 @@ impl Hosts {
         }
         let nodes = self.groups.get(&group(cluster.as_str())).cloned().unwrap_or_default();
         self.groups.entry(group(&engine.to_string())).or_default().extend(nodes);
-        // Pods are not hosts: nothing that is changed in them stays.
+        // Kubernetes pods are not listed, because changes made in them do not persist.
         if Dialect::of(engine).is_none() {
             return;
         }
@@ -100,7 +101,7 @@ impl Hosts {
         let mut variables = json!({
             "ansible_connection": "ssh",
             "ansible_ssh_executable": ssh,
-            // Through the same program; sftp would look for a server.
+            // Transfer files through the emulator, since there is no SFTP server.
             "ansible_ssh_transfer_method": "piped",
             "stead_cluster": cluster,
         });
@@ -121,14 +122,14 @@ impl Hosts {
     }
 }
 
-/// Ansible's names of groups have no hyphens.
+/// Converts a name to an Ansible group name, which cannot contain hyphens.
 pub fn group(name: &str) -> String {
     host_name(&name.replace('-', "_"))
 }
 
-/// A name that Ansible and ssh take literally: they evaluate host names as templates, patterns and options.
+/// Escapes a host name so that Ansible and ssh do not interpret it as a template, pattern or option.
 ///
-/// ASCII characters with a meaning there, and control characters, become `_` and their hex code.
+/// Special ASCII characters and control characters become `_` followed by their hex code.
 pub fn host_name(name: &str) -> String {
     let escaped = |(at, c): (usize, char)| {
         let is_plain = c.is_ascii_alphanumeric()
@@ -140,7 +141,7 @@ pub fn host_name(name: &str) -> String {
     name.char_indices().map(escaped).collect()
 }
 
-/// Marks the strings that Ansible would evaluate as Jinja templates as unsafe, which makes it keep them as text.
+/// Marks strings that look like Jinja templates as unsafe, so that Ansible does not evaluate them.
 pub fn literal(value: Value) -> Value {
     match value {
         Value::String(text) if ["{{", "{%", "{#", "#jinja2:"].iter().any(|start| text.contains(start)) => {

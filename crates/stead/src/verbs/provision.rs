@@ -26,57 +26,58 @@ use stead_model::instance::GROUP;
 use stead_placement::snapshot::InstanceId;
 use tokio::sync::watch;
 
-/// Make an instance ready for use: place it, run a script in it once, and configure it with Ansible.
+/// Provision an instance: place it, run a bootstrap script once, and configure it with Ansible.
 ///
-/// It is there already, as one of Terraform's, or --create makes it. What is done is not done again: a second run only
-/// runs what may be repeated, which is Ansible. The exit code is 0 when all of it has succeeded, 1 when something
-/// failed and the same command may help, 2 when it cannot.
+/// The instance must already exist, for example from Terraform, unless --create is given. Completed steps are skipped,
+/// so a second run repeats only Ansible. Exit codes: 0 on success, 1 if a step failed and retrying may help, 2 if
+/// retrying cannot help.
 ///
-/// Without --wait-ssh, Ansible's commands go through the engine: the instance needs Python, and no ssh server. With it
-/// they go by ssh, whose server must have the keys that the engine finds in the instance. Arguments after `--` are
-/// Ansible's.
+/// By default Ansible connects through the engine, so the instance needs Python but no SSH server. With --wait-ssh it
+/// connects over SSH, and verifies the host keys against those read through the engine. Arguments after `--` are passed
+/// to ansible-playbook.
 ///
 /// Example: stead provision web1 --remote lab --create debian-12-managed --ansible site.yml
 #[derive(Debug, Args)]
 pub struct Provision {
-    /// The instance.
+    /// Name of the instance.
     instance: String,
     #[command(flatten)]
     target: Target,
-    /// Create it if it does not exist, from an image of the cluster's or of this host's store.
+    /// Create the instance from this image if it does not exist. The image may be on the cluster or in the local store.
     #[arg(long, value_name = "IMAGE")]
     create: Option<String>,
     #[command(flatten)]
     described: Described,
-    /// Leave it on its member. Otherwise, an instance that was never provisioned is moved to where it fits best.
+    /// Do not move the instance. By default, an instance that was never provisioned is moved to the best member.
     #[arg(long)]
     stay: bool,
-    /// Run this script in it, unless it has run there already.
+    /// Run this script in the instance, unless it has already run there.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     bootstrap: Option<PathBuf>,
-    /// Run the script also if it has run already.
+    /// Run the bootstrap script even if it has already run.
     #[arg(long, requires = "bootstrap")]
     again: bool,
-    /// Let this ssh key log in as root: FILE.pub is put into the instance, and ssh uses FILE. Keys are never fetched.
+    /// Authorize this SSH key for root: installs FILE.pub in the instance and logs in with FILE. Keys are never
+    /// downloaded.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     ssh_key: Option<PathBuf>,
-    /// Wait until root can log in by ssh, and have Ansible do that.
+    /// Wait until root can log in over SSH, and connect Ansible that way.
     #[arg(long)]
     wait_ssh: bool,
-    /// Run this playbook with the instance as its inventory.
+    /// Run this Ansible playbook against the instance.
     #[arg(long, value_name = "PLAYBOOK", value_hint = ValueHint::FilePath)]
     ansible: Option<PathBuf>,
-    /// An Ansible group that it is in, besides that of its `user.stead.group`; may be repeated.
+    /// Add the instance to this Ansible group, in addition to its `user.stead.group`; may be repeated.
     #[arg(long, value_name = "NAME", requires = "ansible")]
     group: Vec<String>,
-    /// How long the instance may take to start, and then its ssh server.
+    /// Seconds to wait for the instance to start, and again for its SSH server.
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     patience: u32,
     #[command(flatten)]
     shell: ShellArgument,
     #[command(flatten)]
     policy: PolicyFile,
-    /// Print what would be done.
+    /// Print the steps without running them.
     #[arg(long)]
     dry_run: bool,
     /// Print JSON.
@@ -89,7 +90,7 @@ pub struct Provision {
 
 impl Run for Provision {
     fn run(self, app: &App) -> Result<Exit> {
-        // Whatever is wrong with the request is found before anything is done.
+        // Validate all inputs before changing anything.
         let key = self.ssh_key.as_deref().map(|file| Key::read(app, file)).transpose()?;
         let wanted = self.wanted(app, key.as_ref())?;
         let policy = self.policy.read(app)?;
@@ -130,7 +131,7 @@ impl Run for Provision {
     }
 }
 
-/// Takes all steps, and returns them.
+/// Runs all provisioning steps, and returns them.
 async fn provision(
     app: &App,
     task: &Task<'_>,
@@ -163,7 +164,7 @@ async fn provision(
 }
 
 impl Provision {
-    /// What is wanted, with all files read and programs found that it needs.
+    /// Builds the provisioning options, reading the input files and checking that Ansible is installed.
     fn wanted(&self, app: &App, key: Option<&Key>) -> Result<Wanted> {
         if let Some(option) = self.described.option_for_new().filter(|_| self.create.is_none()) {
             return Err(Error::bad_input(format!("{option} describes a new instance and requires --create")));
@@ -179,7 +180,7 @@ impl Provision {
         }
         let playbook = self.ansible.as_deref().map(|file| app.context.absolute(file));
         if let (Some(typed), false) = (&self.ansible, playbook.as_deref().is_none_or(Path::is_file)) {
-            return Err(Error::bad_input(format!("there is no playbook {}", typed.display())));
+            return Err(Error::bad_input(format!("playbook {} not found", typed.display())));
         }
         if playbook.is_some() {
             ansible::program()?;
@@ -196,11 +197,11 @@ impl Provision {
     }
 }
 
-/// An ssh key of the user's.
+/// The SSH key given with `--ssh-key`.
 struct Key {
-    /// What ssh is given: the private key, or a public one whose other half an agent has.
+    /// The identity file for ssh: a private key, or a public key whose private key is in ssh-agent.
     identity: PathBuf,
-    /// The line of the public key.
+    /// The public key as one `authorized_keys` line.
     public: String,
 }
 
@@ -213,24 +214,24 @@ impl Key {
         let public = text.trim();
         if public.lines().count() != 1 || public.split_whitespace().count() < 2 || public.contains("PRIVATE")
         {
-            return Err(Error::bad_input(format!("{name} is not a public ssh key")));
+            return Err(Error::bad_input(format!("{name} is not an SSH public key")));
         }
         let identity = app.context.absolute(file);
         if !identity.is_file() {
-            return Err(Error::bad_input(format!("there is no key {}", file.display())));
+            return Err(Error::bad_input(format!("SSH key {} not found", file.display())));
         }
         Ok(Self { identity, public: public.to_owned() })
     }
 }
 
-/// Metadata and root filesystem of an image for instances, if this host's store has one of that name.
+/// Returns the metadata and rootfs files of an instance image, if the local store has one by that name.
 fn files_of(app: &App, image: &str) -> Option<(PathBuf, PathBuf)> {
     let store = app.host.store().ok()?;
     let instance = store.manifest(&image.parse().ok()?).ok()?.1.instance?;
     Some((store.blob(&instance.metadata.digest), store.blob(&instance.rootfs.digest)))
 }
 
-/// What the script prints is no result.
+/// Copies the script's output to standard error, keeping standard output for the result.
 fn pass_on(app: &App, piece: &Printed) {
     let (Printed::Stdout(bytes) | Printed::Stderr(bytes)) = piece;
     let mut err = app.output.err();

@@ -1,4 +1,4 @@
-//! The Helm chart of pods, by helm itself: what it makes of values, and what it refuses.
+//! Renders the Helm chart with helm, and checks its output and its validation of values.
 
 use crate::common::{Said, helm, said};
 use serde_json::Value;
@@ -10,7 +10,6 @@ use std::{
 };
 use stead_model::{PodFile, text};
 
-/// The release's name.
 const RELEASE: &str = "lab";
 
 fn repository(path: &str) -> PathBuf {
@@ -18,13 +17,13 @@ fn repository(path: &str) -> PathBuf {
 }
 
 fn run(helm: &Path, args: &[&str]) -> Said {
-    // Without settings of the user's, and without a cluster.
+    // Ignore the user's Helm settings and kubeconfig.
     let mut command = Command::new(helm);
     command.args(args).current_dir(repository("")).env_clear().env("HOME", "/nonexistent");
     said(command.stdin(Stdio::null()).output().unwrap())
 }
 
-/// What the chart makes, by kind and name.
+/// Renders the chart, and returns its objects by kind and name.
 fn objects(helm: &Path, options: &[&str]) -> BTreeMap<String, Value> {
     let said = run(helm, &[&["template", RELEASE, "charts/stead"], options].concat());
     assert!(said.code == 0, "{options:?}: {}", said.stderr);
@@ -37,7 +36,7 @@ fn objects(helm: &Path, options: &[&str]) -> BTreeMap<String, Value> {
     objects.into_iter().map(|object| (named(&object), object)).collect()
 }
 
-/// One line for each value in an object. Members of lists go by their names, where they have any.
+/// Flattens an object to one line per value. List items are keyed by name if they have one.
 fn lines(place: &str, value: &Value) -> Vec<String> {
     match value {
         Value::Object(map) if !map.is_empty() => {
@@ -55,7 +54,7 @@ fn lines(place: &str, value: &Value) -> Vec<String> {
     }
 }
 
-/// What other values make of the chart. An object that is gone is one line, a new one all of its own.
+/// Diffs a rendering against the defaults. A removed object is one line; an added object is shown in full.
 fn differences(usual: &BTreeMap<String, Value>, these: &BTreeMap<String, Value>) -> String {
     let all = |objects: &BTreeMap<String, Value>| -> BTreeSet<String> {
         objects.iter().flat_map(|(name, object)| lines(name, object)).collect()
@@ -68,7 +67,7 @@ fn differences(usual: &BTreeMap<String, Value>, these: &BTreeMap<String, Value>)
     gone.chain(after.difference(&before).map(|line| format!("+ {line}\n"))).collect()
 }
 
-/// The example files of values, by name.
+/// Returns the example values files by name.
 fn examples() -> BTreeMap<String, String> {
     let files = fs::read_dir(repository("examples/pod/helm")).unwrap().map(|file| file.unwrap().path());
     let named = |file: PathBuf| {
@@ -130,8 +129,8 @@ fn values_that_cannot_work_are_refused() {
         ("cpus=0", "/cpus"),
         ("memory=2Gi", "/memory"),
         ("lan=10.0.0.0/30", "/lan"),
-        ("lan=10.0.0.0/24,replicas=8", "room for 7 pods"),
-        ("lan=10.0.0.0/19,replicas=256", "room for 255 pods"),
+        ("lan=10.0.0.0/24,replicas=8", "fits only 7 pods"),
+        ("lan=10.0.0.0/19,replicas=256", "fits only 255 pods"),
         ("persistence.whenScaled=Delete", "whenScaled"),
         ("replicas=512", "/replicas"),
         ("mode=nested,hostUsers=false", "needs hostUsers"),

@@ -1,4 +1,4 @@
-//! Devices of machines in QEMU: those that come and go, what a machine file may ask for, and a machine that is suspended with them.
+//! Tests QEMU devices: hotplug, the device options of a machine file, and suspending with hotplugged devices.
 
 use crate::{
     common::{
@@ -23,7 +23,7 @@ fn a_machine_goes_on_where_it_was_with_what_was_plugged_in() {
     goes_on("a_machine_goes_on_where_it_was_with_what_was_plugged_in", "pc");
 }
 
-/// The machine type of KVM, emulated.
+/// q35 is the default machine type with KVM. Here it is emulated.
 #[test]
 fn so_does_a_q35_machine() {
     goes_on("so_does_a_q35_machine", "q35");
@@ -36,7 +36,7 @@ fn goes_on(test: &str, machine_type: &str) {
     let options = ["--metadata", &metadata, "--screen", "--machine-type", machine_type, "--disk", &first];
     w.ok(&[&["machine", "run", "-d", "base", "--name", "plug"], &options[..]].concat());
     let exec = |command: &str| w.ok(&["machine", "exec", "-T", "plug", "--", "bash", "-c", command]);
-    // It leaves a gap, which the devices after it must not fill when the machine goes on.
+    // Leave a gap in the slots, which later devices must not shift into on resume.
     w.ok(&["machine", "detach", "plug", "--disk", &first, "--force"]);
     let disk = w.state.join("a,b.img");
     fs::File::create(&disk).unwrap().set_len(16 << 20).unwrap();
@@ -53,39 +53,39 @@ fn goes_on(test: &str, machine_type: &str) {
     assert!(used.code == 2 && used.stderr.contains("in use"), "{used:?}");
     let fixed = w.stead(&["machine", "adjust", "plug", "--disk", &format!("{disk}:ro")]);
     assert!(fixed.code == 2 && fixed.stderr.contains("only rate limits"), "{fixed:?}");
-    // Limits, while it runs.
+    // Change a rate limit while the machine is running.
     w.ok(&["machine", "adjust", "plug", "--disk", &format!("{disk}:bytes=1MiB/s")]);
     let slow = format!(
         "a=$(date +%s%N); dd if={device} of=/dev/null bs=1M count=4 iflag=direct 2>/dev/null; echo $(( ($(date +%s%N) - a) / 1000000 ))"
     );
     let took: u64 = exec(&slow).trim().parse().unwrap();
     assert!(took > 1500, "4 MiB at 1 MiB a second took {took} ms");
-    // Larger, too, and the filesystem follows.
+    // Grow the disk, and check that the file system grows too.
     fs::File::options().write(true).open(disk).unwrap().set_len(64 << 20).unwrap();
     w.ok(&["machine", "adjust", "plug", "--disk", disk]);
     within(EMULATED, "the filesystem is larger", || {
         exec("df --output=size /mnt | tail -n 1").trim().parse::<u64>().unwrap() > 40 << 10
     });
-    // Its memory, its mounts and its programs are there again, and so is its disk.
+    // Memory, mounts, processes and the disk survive a suspend.
     exec("echo in memory >/run/file; sleep 1000 >/dev/null 2>&1 </dev/null &");
     w.ok(&["machine", "suspend", "plug"]);
     assert_eq!(phase(&w, "plug"), "suspended");
     let refused = w.stead(&["machine", "detach", "plug", "--disk", disk]);
     assert!(refused.code == 2 && refused.stderr.contains("is suspended"), "{refused:?}");
     std::thread::sleep(Duration::from_secs(3));
-    // Somebody writes to the disk that the machine remembers.
+    // Simulate a write to the disk while the machine is suspended.
     let disk_file = fs::File::options().write(true).open(disk).unwrap();
     let written = disk_file.metadata().unwrap().modified().unwrap();
     disk_file.set_modified(SystemTime::now()).unwrap();
     let refused = w.stead(&["machine", "start", "plug"]);
-    assert!(refused.code == 2 && refused.stderr.contains("was changed since"), "{refused:?}");
+    assert!(refused.code == 2 && refused.stderr.contains("was changed or removed after"), "{refused:?}");
     disk_file.set_modified(written).unwrap();
     w.ok(&["machine", "start", "plug"]);
     assert_eq!(
         exec("cat /run/file /mnt/file; cat /proc/[0-9]*/comm | grep -c sleep"),
         "in memory\nwritten\n1\n"
     );
-    within(EMULATED, "its clock is right again", || {
+    within(EMULATED, "the guest clock is correct again", || {
         let theirs: u64 = exec("date +%s").trim().parse().unwrap();
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().abs_diff(theirs) <= 2
     });
@@ -93,12 +93,12 @@ fn goes_on(test: &str, machine_type: &str) {
         t=$(tail -c 64 <&3); exec 3<>/dev/tcp/169.254.169.254/80; printf \"GET /a HTTP/1.1\\r\\nX-metadata-token: $t\\r\\n\\r\\n\" >&3; tail -n 1 <&3";
     assert_eq!(exec(asks), "told");
     exec("umount /mnt");
-    // A guest that is slow to say whether it uses a disk keeps it.
-    within(EMULATED, "the disk has left", || {
+    // Retry, because the detach fails if the guest is slow to report whether the disk is in use.
+    within(EMULATED, "the disk is detached", || {
         w.stead(&["machine", "detach", "plug", "--disk", disk]).code == 0
     });
     assert_eq!(exec(&format!("test -e {device}; echo $?")), "1\n");
-    // An interface comes, sends, and goes.
+    // Attach a NIC, send a frame through it, and detach it.
     let switch = w.state.join("lan");
     let (listener, nic) =
         (UnixListener::bind(&switch).unwrap(), format!("switch:{}/02:00:00:00:00:07", switch.display()));
@@ -109,7 +109,7 @@ fn goes_on(test: &str, machine_type: &str) {
     let (mut wire, _) = listener.accept().unwrap();
     let mut first = [0; 4 + 12];
     wire.set_read_timeout(Some(EMULATED)).and_then(|()| wire.read_exact(&mut first)).unwrap();
-    assert_eq!(first[4 + 6..], [2, 0, 0, 0, 0, 7], "the sender of its first frame");
+    assert_eq!(first[4 + 6..], [2, 0, 0, 0, 0, 7], "wrong source MAC address in the first frame");
     w.ok(&["machine", "detach", "plug", "--nic", &nic]);
     assert_eq!(named(), "");
     let picture = w.state.join("screen.png");
@@ -119,7 +119,7 @@ fn goes_on(test: &str, machine_type: &str) {
     nothing_left(&w);
 }
 
-/// A machine file with what chance gives it, all of which there can be.
+/// Generates a random valid machine file.
 fn machine_file(w: &World, random: &mut Random, kernel: &str, switch: &str) -> Value {
     let mut file = json!({ "kernel": kernel, "cpus": 1 + random.below(8), "memory": format!("{}MiB", 64 + random.below(400)) });
     let mut pick = |options: &[&str]| options[random.below(options.len() as u64) as usize].to_owned();
@@ -172,7 +172,7 @@ fn qemu_takes_whatever_a_machine_file_may_say() {
         let shown: Value = serde_json::from_str(&shown.stdout).unwrap();
         let words = shown["commands"].as_array().unwrap().last().unwrap().as_array().unwrap();
         let words = words.iter().map(|word| match word.as_str().unwrap() {
-            // What it would have inherited is not here.
+            // Replace the inherited file descriptors, which this QEMU does not get.
             console if console.starts_with("socket,id=console,fd=") => "null,id=console".to_owned(),
             network if network.starts_with("stream,") => {
                 let id = network.split(',').nth(1).unwrap();
@@ -202,26 +202,26 @@ fn qemu_takes_whatever_a_machine_file_may_say() {
     }
 }
 
-/// Whoever suspends a machine is killed at some moment: it runs on, or is suspended, and has what it had in memory.
+/// Killing `suspend` at a random moment leaves the machine running or suspended, with its memory intact.
 #[test]
 fn a_killed_suspend_costs_no_machine_its_memory() {
     let Some((w, _)) = prepared("a_killed_suspend_costs_no_machine_its_memory") else { return };
-    // From a template: what it goes on from was written otherwise than what it is suspended to.
+    // Start from a boot snapshot, whose format differs from that of a suspended state.
     w.ok(&["machine", "run", "-d", "base", "--name", "web", "--fork"]);
     let exec = |command: &str| w.stead(&["machine", "exec", "-T", "web", "--", "sh", "-c", command]);
     assert_eq!(exec("echo mine >/run/file").code, 0);
     let mut random = Random::new();
     for _ in 0..often(3, 30) {
         killed(&w, &["machine", "suspend", "web"], Duration::from_millis(100 + random.below(1500)));
-        within(EMULATED, "it runs or is suspended", || {
-            // Where it was suspended after all.
+        within(EMULATED, "the machine is running with its memory intact", || {
+            // Resume, in case the suspend completed.
             w.stead(&["machine", "start", "web"]);
             phase(&w, "web") == "running" && exec("cat /run/file").stdout == "mine\n"
         });
     }
     w.ok(&["machine", "suspend", "web"]);
     w.ok(&["machine", "start", "web"]);
-    within(EMULATED, "it goes on", || exec("cat /run/file").stdout == "mine\n");
+    within(EMULATED, "the machine resumes", || exec("cat /run/file").stdout == "mine\n");
     w.ok(&["machine", "rm", "--force", "web"]);
     nothing_left(&w);
 }
@@ -235,12 +235,12 @@ fn a_killed_fork_leaves_no_machine_and_none_that_stands_still() {
     let mut random = Random::new();
     for _ in 0..often(3, 30) {
         killed(&w, &["machine", "fork", "web"], Duration::from_millis(50 + random.below(400)));
-        within(EMULATED, "the original goes on", || exec("true").code == 0);
+        within(EMULATED, "the source machine is running", || exec("true").code == 0);
         if phase(&w, "web-1") != "none" {
-            // Whatever is there is whole.
+            // If the fork exists, it must be complete.
             w.ok(&["machine", "start", "web-1"]);
             let whole = "test $(stat -c %s /root/much) = 209715200";
-            within(EMULATED, "the fork has everything", || {
+            within(EMULATED, "the fork has the complete file", || {
                 w.stead(&["machine", "exec", "-T", "web-1", "--", "sh", "-c", whole]).code == 0
             });
             w.ok(&["machine", "rm", "--force", "web-1"]);

@@ -1,4 +1,4 @@
-//! Machines without a cluster, in the foreground: real kernels in QEMU, emulated where there is no KVM.
+//! Tests standalone machines with real kernels in QEMU, emulated if KVM is unavailable.
 
 use crate::common::{Said, World, said};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -18,7 +18,7 @@ use stead_testkit::{
 
 const PROGRAMS: &[&str] = &["qemu-system-x86_64", "passt", "busybox"];
 
-/// A world, and the kernel of its image `base`.
+/// Creates the test environment, and returns it with the kernel of the `base` image.
 pub fn prepared(test: &str) -> Option<(World, String)> {
     let w = World::new(test, &["base"])?;
     if lacks_programs(test, PROGRAMS) {
@@ -29,7 +29,7 @@ pub fn prepared(test: &str) -> Option<(World, String)> {
     Some((w, kernel))
 }
 
-/// `stead`, with its temporary files in the world.
+/// Returns a `stead` command that keeps its temporary files in the test environment.
 pub fn command(w: &World, args: &[&str]) -> Command {
     let temporary = w.state.join("tmp");
     fs::create_dir_all(&temporary).unwrap();
@@ -38,7 +38,7 @@ pub fn command(w: &World, args: &[&str]) -> Command {
     command
 }
 
-/// Gives the world a copy of the store, which nobody else uses.
+/// Replaces the shared image store with a private copy.
 pub fn own_store(w: &World) {
     let shared = fs::read_link(w.state.join("images")).unwrap();
     fs::remove_file(w.state.join("images")).unwrap();
@@ -46,7 +46,7 @@ pub fn own_store(w: &World) {
     assert!(copied.success());
 }
 
-/// Boots the kernel with a script as its init; to its end.
+/// Boots the kernel with `script` as init, and waits for the machine to exit.
 fn runs(w: &World, kernel: &str, script: &str, more: &[&str]) -> Said {
     let initrd = initrd::of_script(&w.state, script);
     let args = ["machine", "run", kernel, "--initrd", initrd.to_str().unwrap()];
@@ -55,14 +55,14 @@ fn runs(w: &World, kernel: &str, script: &str, more: &[&str]) -> Said {
     done
 }
 
-/// Neither processes nor directories of machines.
+/// Asserts that no machine processes or temporary directories remain.
 #[track_caller]
 pub fn nothing_left(w: &World) {
     let state = w.state.to_str().unwrap().to_owned();
     let left = traces_of(|kind, text| kind == "process" && text.contains(&state) && !text.contains("cargo"));
     assert!(left.is_empty(), "{left:?}");
     let places = fs::read_dir(w.state.join("tmp")).into_iter().flatten().count();
-    assert_eq!(places, 0, "a machine's directory is left");
+    assert_eq!(places, 0, "a temporary machine directory was left behind");
 }
 
 #[test]
@@ -71,8 +71,8 @@ fn a_kernels_end_is_the_commands() {
     let disk = w.state.join("disk.img");
     fs::write(&disk, [b"on the disk\n".as_slice(), &vec![0; 1 << 20]].concat()).unwrap();
     let disk = disk.to_str().unwrap();
-    // One CPU: several, each emulated by a thread, may run code that the kernel has just changed, and crash it (QEMU 7.2).
-    // The modules of a distribution's kernel are not here: what is built in must do.
+    // Use one CPU: with several emulated CPUs, QEMU 7.2 can crash the kernel while it patches its own code.
+    // The initrd has no modules, so only built-in drivers are available.
     let off = runs(
         &w,
         &kernel,
@@ -81,7 +81,7 @@ fn a_kernels_end_is_the_commands() {
     );
     assert_eq!(off.code, 0, "{off:?}");
     assert!(off.stdout.contains("cpus 1") && off.stdout.contains("quiet from=test"), "{off:?}");
-    // An init that ends is a panic.
+    // The kernel panics when init exits.
     let panicked = runs(&w, &kernel, "exit 1", &["--nic", "none"]);
     assert_eq!(panicked.code, 3, "{panicked:?}");
     assert!(panicked.stderr.contains("panicked") && panicked.stdout.contains("Kernel panic"), "{panicked:?}");
@@ -90,7 +90,7 @@ fn a_kernels_end_is_the_commands() {
     assert!(fs::metadata(format!("{disk}.log")).unwrap().len() > 0);
 }
 
-/// A machine whose console is read and written here.
+/// A foreground machine with its console on pipes.
 struct Typed {
     child: Child,
     text: String,
@@ -107,14 +107,14 @@ impl Typed {
         Self { child, text: String::new(), console }
     }
 
-    /// Reads until this has been printed, a prompt for example.
+    /// Reads the console until `expected` appears.
     fn until(&mut self, wanted: &str) {
         let from = self.text.len();
         while !self.text[from..].contains(wanted) {
             let mut byte = [0];
             if self.console.read(&mut byte).unwrap() == 0 {
                 let complaints = self.complaints();
-                panic!("the console ended before {wanted:?}: {} {complaints}", self.text);
+                panic!("the console closed before {wanted:?}: {} {complaints}", self.text);
             }
             self.text.push(byte[0] as char);
         }
@@ -137,9 +137,9 @@ fn an_image_runs_at_the_terminal_with_a_way_out_and_in() {
     let free = || TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
     let port = free();
     let mut machine = Typed::start(&w, &["base", "--name", "alone", "--publish", &format!("{port}:7")]);
-    // What is typed before the prompt is lost.
+    // Input before the prompt is lost.
     machine.until(":~# ");
-    // The shell says so when it has run what was typed, not when it echoes it.
+    // Use arithmetic, so that the echo of the command does not match.
     machine.types("echo \"$(hostname)-$((40 + 2))\"");
     machine.until("alone-42");
     machine.types("ip -c=never -4 -o address show eth0; echo address-$((1 + 1))");
@@ -149,20 +149,20 @@ fn an_image_runs_at_the_terminal_with_a_way_out_and_in() {
     machine.until("listens-3");
     within(EMULATED, "the published port answers", || {
         let mut text = String::new();
-        // The client speaks first: the passt of Debian 12 completes no connection in which the server does.
+        // The client sends first, because Debian 12's passt hangs if the server does.
         let answer = TcpStream::connect(("127.0.0.1", port)).and_then(|mut socket| {
             socket.write_all(b"hello\n")?;
             socket.read_to_string(&mut text)
         });
         answer.is_ok() && text == "inside: hello\n"
     });
-    // To the whole group, as timeout(1) and a closed terminal send it.
+    // Signal the entire process group, as timeout(1) and a terminal hangup do.
     kill_process_group(Pid::from_child(&machine.child), Signal::TERM).unwrap();
     let status = machine.child.wait().unwrap();
     let mut rest = String::new();
     machine.console.read_to_string(&mut rest).unwrap();
     assert_eq!(status.code(), Some(0), "{rest}");
-    assert!(rest.contains("services stopped"), "it was killed: {rest}");
+    assert!(rest.contains("services stopped"), "the machine did not shut down cleanly: {rest}");
     nothing_left(&w);
 }
 
@@ -178,8 +178,8 @@ fn a_machine_dies_with_its_command() {
             kill_process(Pid::from_child(&machine.child), *signal).unwrap();
             std::thread::sleep(std::time::Duration::from_millis(200));
         }
-        // Two signals are one for a process that has not run between them.
-        within(EMULATED, "it ends", || {
+        // Signal again if needed: two signals merge if the process was not scheduled in between.
+        within(EMULATED, "the command exits", || {
             std::thread::sleep(std::time::Duration::from_secs(1));
             let ended = machine.child.try_wait().unwrap().is_some();
             if !ended && signals.len() > 1 {
@@ -188,7 +188,7 @@ fn a_machine_dies_with_its_command() {
             ended
         });
         machine.child.wait().unwrap();
-        within(EMULATED, "all of the machine is gone", || {
+        within(EMULATED, "all of the machine's processes have exited", || {
             let state = w.state.to_str().unwrap().to_owned();
             traces_of(|kind, text| kind == "process" && text.contains(&state)).is_empty()
         });
@@ -230,11 +230,11 @@ fn firecracker_is_shown_what_it_would_be_told() {
     let value = |said: Said| -> Value {
         assert_eq!(said.code, 0, "{said:?}");
         let mut shown: Value = serde_json::from_str(&said.stdout).unwrap();
-        // Each has its own.
+        // The directory differs for each run.
         shown["machine"]["dir"].take();
         shown
     };
-    // Flags and file come to the same.
+    // Flags and the machine file give the same result.
     let shown = value(dry("disks: ['a.img:rw:bytes=10MiB/s']\nrng: 1KiB/s\nballoon: 64MiB\n", &[]));
     let disk = format!("{}:bytes=10MiB/s", w.state.join("a.img").display());
     let by_flags = value(dry("", &["--disk", &disk, "--rng", "1KiB/s", "--balloon", "64MiB"]));
@@ -246,11 +246,11 @@ fn firecracker_is_shown_what_it_would_be_told() {
         ["/metrics", "/boot-source", "/machine-config", "/entropy", "/balloon", "/drives/drive0", "/actions"]
     );
     assert_eq!(all[5]["body"]["rate_limiter"]["bandwidth"]["size"], 10 << 20);
-    // Secrets stay in their file.
+    // Metadata must never appear in the output.
     let secret = w.file("secret", "{\"password\": \"geheim\"}");
     let refused = dry("", &["--metadata", &secret]);
     assert!(refused.code == 2 && refused.stderr.contains("`metadata` needs an interface"), "{refused:?}");
-    // What the other backend cannot do is refused before anything runs.
+    // Options that a backend does not support are rejected before anything runs.
     let refused = dry("", &["--backend", "qemu", "--vsock", "v.sock"]);
     assert!(refused.code == 2 && refused.stderr.contains("qemu machine: `vsock`"), "{refused:?}");
     let shown = dry("", &["--backend", "qemu", "--metadata", &secret]);
@@ -265,7 +265,7 @@ fn a_machine_has_metadata_and_limits() {
     let disk = w.state.join("a.img");
     fs::write(&disk, vec![b'x'; 4 << 20]).unwrap();
     let disk = format!("{}:ro:bytes=1MiB/s:async", disk.display());
-    // In 4 s; a full second's worth may pass at once.
+    // The read takes about 4 s, minus a burst of up to one second.
     let script = "modprobe qemu_fw_cfg; cat /sys/firmware/qemu_fw_cfg/by_name/opt/stead/metadata/raw; echo; \
         cat /sys/class/net/eth0/mtu; a=$(date +%s); dd if=/dev/disk/by-serial/disk0 of=/dev/null bs=1M count=4 iflag=direct; \
         b=$(date +%s); test $((b - a)) -ge 2 && echo slow";
@@ -287,7 +287,7 @@ fn a_machine_has_metadata_and_limits() {
     nothing_left(&w);
 }
 
-/// Its state, by `stead machine ls`.
+/// Returns a machine's phase from `stead machine ls`, or "none".
 pub fn phase(w: &World, name: &str) -> String {
     let all: Value = serde_json::from_str(&w.ok(&["machine", "ls", "--json"])).unwrap();
     let machine = all.as_array().unwrap().iter().find(|machine| machine["name"] == name);
@@ -303,12 +303,13 @@ fn a_machine_in_the_background_keeps_its_changes() {
     let taken = w.stead(&["machine", "run", "-d", "base", "--name", "kept"]);
     assert!(taken.code == 2 && taken.stderr.contains("already"), "{taken:?}");
     let refused = w.stead(&["machine", "rm", "kept"]);
-    assert!(refused.code == 2 && refused.stderr.contains("runs"), "{refused:?}");
-    // A system that stops asks every process to end: only the supervisor may, which shuts the machine down.
+    assert!(refused.code == 2 && refused.stderr.contains("is running"), "{refused:?}");
+    // A host shutdown sends SIGTERM to every process. QEMU must ignore it, so that the supervisor can shut the guest
+    // down.
     let shown: Value = serde_json::from_str(&w.ok(&["machine", "inspect", "kept"])).unwrap();
     let qemu = Pid::from_raw(shown["pid"].as_i64().unwrap() as i32).unwrap();
     kill_process(qemu, Signal::TERM).unwrap();
-    // A clean stop, and then the end of the supervisor: with it goes the machine, without a word.
+    // Stop cleanly first. Later, kill the supervisor, which takes the machine with it.
     w.ok(&["machine", "stop", "kept"]);
     assert_eq!(phase(&w, "kept"), "stopped");
     assert_eq!(exec("true").code, 1);
@@ -318,13 +319,13 @@ fn a_machine_in_the_background_keeps_its_changes() {
         serde_json::from_str(&fs::read_to_string(w.state.join("machines/kept/state.json")).unwrap()).unwrap();
     let pid = |key: &str| Pid::from_raw(state[key].as_i64().unwrap() as i32).unwrap();
     kill_process(pid("supervisor_pid"), Signal::KILL).unwrap();
-    within(EMULATED, "the machine has gone with its supervisor", || phase(&w, "kept") == "lost");
-    within(EMULATED, "its process, too", || rustix::process::test_kill_process(pid("machine_pid")).is_err());
+    within(EMULATED, "the machine is reported as lost", || phase(&w, "kept") == "lost");
+    within(EMULATED, "the machine's process has exited", || rustix::process::test_kill_process(pid("machine_pid")).is_err());
     w.ok(&["machine", "start", "kept"]);
     let file = w.file("brought", "three\n");
     w.ok(&["machine", "cp", &file, "kept:/root/file2"]);
     assert_eq!(exec("cat /root/file /root/file2").stdout, "two\nthree\n");
-    // Whoever is root there may set its clock to any time: the host still gets in.
+    // The agent stays reachable even if the guest's clock is far off.
     exec("date -s 1990-01-01");
     assert_eq!(exec("date +%Y").stdout, "1990\n");
     let shown: Value = serde_json::from_str(&w.ok(&["machine", "inspect", "kept"])).unwrap();
@@ -332,11 +333,11 @@ fn a_machine_in_the_background_keeps_its_changes() {
     assert!(w.ok(&["machine", "stats"]).contains("kept"));
     assert!(w.ok(&["machine", "boot-report", "kept"]).contains("root mounted"));
     assert!(w.ok(&["machine", "console", "kept"]).contains("running"));
-    // What a stopped machine was made from stays in the store.
+    // A plain kernel also runs in the background, without an agent.
     let initrd = initrd::of_script(&w.state, "echo it runs; exec sleep 1000");
     let initrd = initrd.to_str().unwrap();
     w.ok(&["machine", "run", "-d", &kernel, "--initrd", initrd, "--name", "bare", "--grace", "1"]);
-    within(EMULATED, "a kernel of one's own runs in the background, too", || {
+    within(EMULATED, "the kernel has started its init", || {
         w.ok(&["machine", "console", "bare"]).contains("it runs")
     });
     let no_agent = w.stead(&["machine", "exec", "bare", "--", "true"]);
@@ -359,7 +360,7 @@ fn forks_have_a_copy_of_the_disk() {
     exec("web-1", "echo mine >>/root/file");
     let files = ["web", "web-1", "web-2"].map(|name| exec(name, "hostname; cat /root/file"));
     assert_eq!(files, ["web\nours\n", "web-1\nours\nmine\n", "web-2\nours\n"]);
-    // A name that is taken is passed over.
+    // Fork names are derived from the source's name.
     w.ok(&["machine", "rm", "--force", "web-1", "web"]);
     assert_eq!(w.ok(&["machine", "fork", "web-2"]), "web-2-1\n");
     let initrd = initrd::of_script(&w.state, "exec sleep 1000");
@@ -378,7 +379,7 @@ fn forks_have_a_copy_of_the_disk() {
     ];
     w.ok(&bare);
     let refused = w.stead(&["machine", "fork", "bare"]);
-    assert!(refused.code == 2 && refused.stderr.contains("both would write to"), "{refused:?}");
+    assert!(refused.code == 2 && refused.stderr.contains("both machines would write to"), "{refused:?}");
     w.ok(&["machine", "rm", "--force", "web-2", "web-2-1", "bare"]);
     nothing_left(&w);
 }
@@ -402,7 +403,7 @@ fn ssh_reaches_a_machine_without_a_server() {
         |command: &str| said(Command::new("ssh").args(["-F", &config, "far", command]).output().unwrap());
     let there = ssh("hostname; exit 5");
     assert_eq!((there.code, there.stdout.as_str()), (5, "far\n"), "{there:?}");
-    // Its files are gone with the boot, and are made again.
+    // The server's keys are lost on reboot and regenerated.
     w.ok(&["machine", "stop", "far"]);
     w.ok(&["machine", "start", "far"]);
     assert_eq!(ssh("echo again").stdout, "again\n");
@@ -410,12 +411,12 @@ fn ssh_reaches_a_machine_without_a_server() {
     let key = |name| {
         w.ok(&["machine", "exec", "-T", name, "--", "cut", "-d ", "-f2", "/etc/ssh/ssh_host_ed25519_key.pub"])
     };
-    assert_ne!(key("far"), key("far-1"), "a fork has the host key of its original");
+    assert_ne!(key("far"), key("far-1"), "the fork has the same host key as its source");
     w.ok(&["machine", "rm", "--force", "far", "far-1"]);
     w.ok(&["image", "rm", "test-ssh"]);
 }
 
-/// A recipe of a container image: busybox, some users, and how it is to be started.
+/// The recipe of a container image with busybox, a few users and an entrypoint.
 pub const CONTAINER: &str = "name: test-container
 kind: container
 base: scratch
@@ -442,7 +443,7 @@ fn a_container_image_runs_with_a_kernel_of_its_own() {
     w.ok(&["image", "rm", "test-container"]);
     let archive = archive.to_str().unwrap();
 
-    // In the foreground: streams, signals and the exit code are the program's.
+    // In the foreground, the command's streams and exit code are passed through.
     let script = "echo again >/dev/stdout; busybox id; busybox pwd; echo $HOME $GREETING; busybox cat; echo complaint >&2; exit 9";
     let mut command = command(&w, &["machine", "run", archive, "--", "/bin/sh", "-c", script]);
     let mut child =
@@ -456,15 +457,15 @@ fn a_container_image_runs_with_a_kernel_of_its_own() {
     );
     nothing_left(&w);
 
-    // In the background its output is the console's, and its end is the machine's.
+    // In the background, output goes to the console, and the machine stops when the command exits.
     w.ok(&["machine", "run", "-d", archive, "--name", "served"]);
-    within(EMULATED, "the program has spoken", || {
+    within(EMULATED, "the command's output is on the console", || {
         w.ok(&["machine", "console", "served"]).contains("hello from /srv/new")
     });
     w.ok(&["machine", "stop", "served"]);
     w.ok(&["machine", "rm", "served"]);
     w.ok(&["machine", "run", "-d", archive, "--name", "short", "--", "/bin/busybox", "true"]);
-    within(EMULATED, "the machine ends with its program", || phase(&w, "short") == "stopped");
+    within(EMULATED, "the machine stops when its command exits", || phase(&w, "short") == "stopped");
     assert!(w.ok(&["machine", "console", "short"]).contains("has ended: exit status: 0"));
     w.ok(&["machine", "rm", "short"]);
     nothing_left(&w);
@@ -480,11 +481,11 @@ fn a_program_ends_with_its_command() {
     assert_eq!(&up, b"up\n");
     child.kill().unwrap();
     child.wait().unwrap();
-    within(EMULATED, "all of the machine is gone", || {
+    within(EMULATED, "all of the machine's processes have exited", || {
         let state = w.state.to_str().unwrap().to_owned();
         traces_of(|kind, text| kind == "process" && text.contains(&state)).is_empty()
     });
-    // Nor are there files of it, with keys among them.
+    // The machine's files, which include keys, are removed too.
     assert_eq!(w.ok(&["machine", "ls", "--json"]), "[]\n");
     assert!(
         fs::read_dir(w.state.join("machines")).unwrap().flatten().all(|file| file.file_name() == ".lock")

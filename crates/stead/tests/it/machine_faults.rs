@@ -1,4 +1,4 @@
-//! What fails around a machine in QEMU ends in a state with a reason, and what can come back does.
+//! Injects host-side faults around a QEMU machine, and checks that it recovers or reports the reason.
 
 use crate::{
     common::{World, faults::often, said},
@@ -25,9 +25,9 @@ use stead_testkit::{
     wait::{EMULATED, answer, within},
 };
 
-/// The child of a process whose name begins so.
+/// Waits for a child of `parent` whose name starts with `name`.
 pub fn child_of(parent: i64, name: &str) -> Pid {
-    answer(EMULATED, &format!("{name} runs"), || {
+    answer(EMULATED, &format!("{name} is running"), || {
         let threads = fs::read_dir(format!("/proc/{parent}/task")).unwrap().flatten();
         let children: String =
             threads.flat_map(|thread| fs::read_to_string(thread.path().join("children"))).collect();
@@ -38,17 +38,17 @@ pub fn child_of(parent: i64, name: &str) -> Pid {
     })
 }
 
-/// Kills the passt of a machine in the background, and waits until its supervisor has started another.
+/// Kills a background machine's passt, and waits until the supervisor has restarted it.
 pub fn kill_passt(w: &World, name: &str) {
     kill_process(child_of(state(w, name, "supervisor_pid"), "passt"), Signal::KILL).unwrap();
     let log = w.state.join("machines").join(name).join("supervisor.log");
-    within(EMULATED, "passt is back", || fs::read_to_string(&log).unwrap().contains("was started again"));
+    within(EMULATED, "passt is restarted", || fs::read_to_string(&log).unwrap().contains("was started again"));
 }
 
-/// Asks anew for the hardware address of the gateway, which passt knows.
+/// Succeeds if passt answers a fresh ARP request for the gateway.
 pub const GATEWAY_ANSWERS: &str = "ip neigh flush all; ip neigh replace 10.0.2.2 dev eth0 use; sleep 0.5; ip neigh show 10.0.2.2 | grep -q REACHABLE";
 
-/// A filesystem of 4 MiB.
+/// A 4 MiB tmpfs, unmounted on drop.
 struct Small(PathBuf);
 
 impl Small {
@@ -82,12 +82,12 @@ fn a_machine_outlives_what_fails_around_it() {
     let mut parts = Parts::new();
     parts.run("passt killed", || {
         kill_passt(&w, "hurt");
-        within(EMULATED, "the machine has a way out again", || exec(GATEWAY_ANSWERS).code == 0);
+        within(EMULATED, "the machine can reach its gateway again", || exec(GATEWAY_ANSWERS).code == 0);
     });
     parts.run("disk full", || {
         let write =
             "yes | head -c 8M | dd of=/dev/disk/by-serial/disk0 bs=1M conv=fsync && touch /run/written";
-        // It may stand still before it has answered.
+        // Do not wait for the command, because the VM may pause before it returns.
         let mut writer = w
             .command(&[
                 "machine",
@@ -101,14 +101,14 @@ fn a_machine_outlives_what_fails_around_it() {
             ])
             .spawn()
             .unwrap();
-        within(EMULATED, "the machine waits for room", || why().contains("until there is room"));
+        within(EMULATED, "the machine is paused on the full disk", || why().contains("paused until disk space is freed"));
         run("mount", &["-o", "remount,size=32M", small.0.to_str().unwrap()]);
-        within(EMULATED, "the write ends well", || exec("test -e /run/written").code == 0);
+        within(EMULATED, "the write completes", || exec("test -e /run/written").code == 0);
         writer.wait().unwrap();
-        assert!(fs::read(&disk).unwrap()[..8 << 20] == b"y\n".repeat(4 << 20), "something is lost");
+        assert!(fs::read(&disk).unwrap()[..8 << 20] == b"y\n".repeat(4 << 20), "data was lost");
         assert_eq!(why(), "");
     });
-    parts.run("sockets gone", || {
+    parts.run("sockets deleted", || {
         for socket in ["qmp.sock", "control.sock"] {
             fs::remove_file(dir.join(socket)).unwrap();
         }
@@ -116,7 +116,7 @@ fn a_machine_outlives_what_fails_around_it() {
         assert!(refused.code == 1 && refused.stderr.contains("control.sock is gone"), "{refused:?}");
         assert!(w.ok(&["machine", "logs", "hurt"]).contains("agent listening"));
         w.ok(&["machine", "stop", "hurt"]);
-        assert!(w.ok(&["machine", "console", "hurt"]).contains("services stopped"), "it was killed");
+        assert!(w.ok(&["machine", "console", "hurt"]).contains("the machine did not shut down cleanly"), "it was killed");
     });
     parts.run("qemu killed", || {
         w.ok(&["machine", "start", "hurt"]);
@@ -125,7 +125,7 @@ fn a_machine_outlives_what_fails_around_it() {
         kill_process(child_of(supervisor, "qemu"), Signal::KILL).unwrap();
         within(EMULATED, "the machine has failed", || phase(&w, "hurt") == "failed");
         assert!(why().contains("qemu ended: signal: 9"), "{}", why());
-        within(EMULATED, "passt is gone", || test_kill_process(passt).is_err());
+        within(EMULATED, "passt has exited", || test_kill_process(passt).is_err());
     });
     parts.run("image deleted", || {
         w.ok(&["machine", "start", "hurt"]);
@@ -134,7 +134,7 @@ fn a_machine_outlives_what_fails_around_it() {
         assert_eq!(read.stdout, "42", "{read:?}");
         w.ok(&["machine", "stop", "hurt"]);
         let refused = w.stead(&["machine", "start", "hurt"]);
-        assert!(refused.code == 2 && refused.stderr.contains("image of machine hurt is gone"), "{refused:?}");
+        assert!(refused.code == 2 && refused.stderr.contains("image of machine hurt is no longer in the store"), "{refused:?}");
         assert!(dir.join("root.raw").exists());
     });
     parts.end();
@@ -142,7 +142,7 @@ fn a_machine_outlives_what_fails_around_it() {
     nothing_left(&w);
 }
 
-/// `stead machine run` at a terminal.
+/// `stead machine run` on a pseudo-terminal.
 struct Seat {
     command: Child,
     keyboard: File,
@@ -166,7 +166,7 @@ impl Seat {
         Self { command: command.unwrap(), keyboard: keyboard.into(), terminal }
     }
 
-    /// Reads until this is shown.
+    /// Reads the terminal until `expected` appears.
     fn shows(&mut self, wanted: &str) {
         let mut shown = Vec::new();
         within(EMULATED, wanted, || {
@@ -186,9 +186,10 @@ impl Seat {
             .intersects(LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG)
     }
 
-    /// The exit code, after which the terminal is as it was. `keys` are typed until then.
+    /// Types `keys` repeatedly until the command exits, checks that the terminal mode is restored, and returns the exit
+    /// code.
     fn ends(&mut self, keys: &str) -> Option<i32> {
-        let status = answer(EMULATED, "the command ends", || {
+        let status = answer(EMULATED, "the command exits", || {
             self.types(keys);
             self.command.try_wait().unwrap()
         });
@@ -212,10 +213,10 @@ fn a_terminal_is_raw_until_the_machine_ends() {
     let mut seat = Seat::run(&w, &args);
     seat.shows("it asks");
     assert!(seat.is_raw());
-    // A reboot is not an end.
+    // A reboot does not end the command.
     seat.types("reboot -f\r");
     seat.shows("it asks");
-    // This guest does not hear its power button: the second Ctrl-] ends it.
+    // This guest ignores the power button, so the second Ctrl-] kills it.
     assert_eq!(seat.ends("\x1d"), Some(0));
 
     let mut seat = Seat::run(&w, &args);
@@ -226,12 +227,12 @@ fn a_terminal_is_raw_until_the_machine_ends() {
     nothing_left(&w);
 }
 
-/// QEMU and passt have both waited for the other one to read, for ever.
+/// Guards against a deadlock in which QEMU and passt each wait for the other to read.
 #[test]
 fn data_pass_passt_in_both_directions_at_once() {
     let test = "data_pass_passt_in_both_directions_at_once";
     let Some((w, _)) = prepared(test) else { return };
-    // A host of its own, whose only address is the echo's.
+    // Use a private network namespace whose only address runs an echo server.
     let host = "ip link set lo up; ip link add d0 type veth peer name d1; ip address add 192.0.2.2/24 dev d0
         ip link set d0 up; ip link set d1 up; ip route add default via 192.0.2.1
         perl -MIO::Socket::INET -e '$c = IO::Socket::INET->new(LocalPort => 7, Listen => 1, Timeout => 600)->accept;

@@ -1,4 +1,4 @@
-//! Machines without a cluster on this host's own kernel, and what is left of one after many lives.
+//! Tests standalone machines on the namespace backend, and checks for leaks after many restarts.
 
 use crate::{
     common::{World, faults::often, said},
@@ -23,7 +23,7 @@ fn prepared(test: &str) -> Option<World> {
     (!lacks_root_or_programs(test, &["passt"])).then_some(w)
 }
 
-/// A number in the state of a machine's supervisor.
+/// Reads a numeric field from a machine's `state.json`.
 pub fn state(w: &World, name: &str, key: &str) -> i64 {
     let text = fs::read_to_string(w.state.join("machines").join(name).join("state.json")).unwrap();
     serde_json::from_str::<Value>(&text).unwrap()[key].as_i64().unwrap_or(0)
@@ -81,19 +81,19 @@ fn a_machine_on_this_hosts_kernel_keeps_its_changes() {
     });
     let refused = w.stead(&["machine", "fork", "near"]);
     assert!(refused.code == 2 && refused.stderr.contains("stop near"), "{refused:?}");
-    // With its supervisor all of it goes, and what is left elsewhere on this host goes with the next start, or for good.
+    // Killing the supervisor kills the machine. The next start or removal cleans up its host resources.
     let supervisor = Pid::from_raw(state(&w, "near", "supervisor_pid") as i32).unwrap();
     kill_process(supervisor, Signal::KILL).unwrap();
-    eventually("the machine has gone with its supervisor", || phase(&w, "near") == "lost");
+    eventually("the machine is reported as lost", || phase(&w, "near") == "lost");
     w.ok(&["machine", "start", "near"]);
     assert_eq!(exec("cat /root/file"), "kept\n");
     let supervisor = Pid::from_raw(state(&w, "near", "supervisor_pid") as i32).unwrap();
     kill_process(supervisor, Signal::KILL).unwrap();
-    eventually("the machine has gone again", || phase(&w, "near") == "lost");
+    eventually("the machine is reported as lost again", || phase(&w, "near") == "lost");
     w.ok(&["machine", "rm", "near"]);
     assert_no_traces(w.state.to_str().unwrap());
     assert_no_traces("-alone/near-");
-    // Two kernels on one filesystem destroy it.
+    // A disk cannot be shared, because two mounts would corrupt its file system.
     let disk = w.state.join("b.img");
     fs::File::create(&disk).unwrap().set_len(1 << 20).unwrap();
     let disk = disk.to_str().unwrap();
@@ -103,8 +103,8 @@ fn a_machine_on_this_hosts_kernel_keeps_its_changes() {
         assert!(refused.code == 2 && refused.stderr.contains("another machine"), "{refused:?}");
     }
     w.ok(&["machine", "rm", "--force", "first"]);
-    // What needs a kernel of its own is refused at once.
-    for (flag, value, why) in [("--balloon", "64MiB", "`balloon`"), ("--nic", "lo", "no tap lo")] {
+    // Options that need a VM are rejected immediately.
+    for (flag, value, why) in [("--balloon", "64MiB", "`balloon`"), ("--nic", "lo", "tap device lo not found")] {
         let refused = w.stead(&[&here[..], &["base", flag, value]].concat());
         assert!(refused.code == 2 && refused.stderr.contains(why), "{refused:?}");
     }
@@ -123,14 +123,14 @@ fn a_container_image_runs_on_this_hosts_kernel() {
     let done = said(command(&w, &[&run[..], &script].concat()).output().unwrap());
     assert_eq!((done.code, done.stdout.as_str()), (9, "web\n/srv/new\n"), "{done:?}");
     w.ok(&[&run[..], &["-d", "--name", "served"]].concat());
-    eventually("the program has spoken", || {
+    eventually("the command's output is on the console", || {
         w.ok(&["machine", "console", "served"]).contains("hello from /srv/new")
     });
     w.ok(&["machine", "rm", "--force", "served"]);
     assert_no_traces(w.state.to_str().unwrap());
 }
 
-/// The least that a process takes within a second: connections that have ended are closed a little later.
+/// Returns a process's lowest resource usage over one second, since finished connections are closed with a delay.
 fn settled(pid: i64) -> (usize, u64) {
     let looks = (0..20).map(|_| {
         std::thread::sleep(std::time::Duration::from_millis(50));
@@ -139,7 +139,7 @@ fn settled(pid: i64) -> (usize, u64) {
     looks.min().unwrap()
 }
 
-/// Descriptors of a process, and the memory that is its own, in KiB.
+/// Returns a process's number of file descriptors and its anonymous memory in KiB.
 fn takes(pid: i64) -> (usize, u64) {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let own = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
@@ -158,14 +158,14 @@ fn a_killed_passt_is_replaced() {
     let Some(w) = prepared("a_killed_passt_is_replaced") else { return };
     w.ok(&["machine", "run", "-d", "--backend", "namespace", "base", "--name", "out"]);
     kill_passt(&w, "out");
-    eventually("the machine has a way out again", || {
+    eventually("the machine can reach its gateway again", || {
         w.stead(&["machine", "exec", "out", "--", "sh", "-c", GATEWAY_ANSWERS]).code == 0
     });
     w.ok(&["machine", "rm", "--force", "out"]);
     assert_no_traces(w.state.to_str().unwrap());
 }
 
-/// Stops and starts a machine with these options so many times, and reboots it.
+/// Restarts a machine `restarts` times and then reboots it, checking for leaked files, descriptors and memory.
 pub fn lives(w: &World, options: &[&str], lives: u32) {
     w.ok(&[&["machine", "run", "-d", "base", "--name", "cat"], options].concat());
     let dir = w.state.join("machines/cat");
@@ -176,12 +176,12 @@ pub fn lives(w: &World, options: &[&str], lives: u32) {
         w.ok(&["machine", "start", "cat"]);
     }
     assert_eq!(files(), count);
-    // The same supervisor has the machine after each reboot.
+    // The supervisor stays the same across reboots.
     let supervisor = state(w, "cat", "supervisor_pid");
     let (mut before, reboots) = ((0, 0), 5);
     for boot in 2..=reboots {
         w.stead(&["machine", "exec", "cat", "--", "sh", "-c", "kill -INT 1"]);
-        within(stead_testkit::wait::EMULATED, "it has booted again", || {
+        within(stead_testkit::wait::EMULATED, "the machine has rebooted", || {
             state(w, "cat", "boots") == boot && w.stead(&["machine", "exec", "cat", "--", "true"]).code == 0
         });
         if boot == 2 {
@@ -189,8 +189,8 @@ pub fn lives(w: &World, options: &[&str], lives: u32) {
         }
     }
     let after = settled(supervisor);
-    assert_eq!(before.0, after.0, "descriptors");
-    assert!(after.1 < before.1 + 1024, "memory grows: {before:?}, {after:?}");
+    assert_eq!(before.0, after.0, "file descriptors leaked");
+    assert!(after.1 < before.1 + 1024, "memory leaked: {before:?}, {after:?}");
     w.ok(&["machine", "rm", "--force", "cat"]);
     assert_no_traces(w.state.to_str().unwrap());
 }

@@ -1,4 +1,4 @@
-//! Pods without a container runtime: each in namespaces of its own, as a pod sees itself.
+//! Tests pods without a container runtime, by running each in its own namespaces.
 
 use crate::common::{World, said};
 use serde_json::Value;
@@ -12,7 +12,7 @@ use stead_testkit::{
     image,
 };
 
-/// The network of two pods: what the scripts about two begin with. What runs ends with the first process of their namespace.
+/// Script prefix that sets up the network for two pods. All processes die with the script's PID namespace.
 const PAIR: &str = r#"
 set -eu
 mount -t tmpfs none /run
@@ -32,7 +32,7 @@ mkdir -p /run/stead
 health() { ip netns exec p$1 curl --silent --show-error --fail-with-body --max-time 5 http://127.0.0.1:8080/$2 2>&1; }
 "#;
 
-/// Two pods, with a shell in the second.
+/// Forms a cluster of two pods, and checks it from the second one.
 const PODS: &str = r#"
 pod() {
   exec ip netns exec p$1 unshare --uts sh -c "hostname pod-$1; exec \"\$@\"" sh "$STEAD" --state-dir "$STATE" pod run "$STATE/pod$1.yaml" >"$STATE/pod$1.log" 2>&1
@@ -72,7 +72,7 @@ fn pods_form_a_cluster_over_the_kernels_lan() {
     form("pods_form_a_cluster_over_the_kernels_lan", "emulate-tap");
 }
 
-/// A script in namespaces of its own, which end with it. It knows `$STEAD` and `$STATE`.
+/// Runs a script in new namespaces, with `$STEAD` and `$STATE` set.
 fn script(w: &World, text: &str) -> Command {
     let mut all = Command::new("unshare");
     all.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]);
@@ -106,10 +106,10 @@ fn form(test: &str, mode: &str) {
     let online = members.as_array().unwrap().iter().filter(|member| member["status"] == "Online");
     assert_eq!(online.count(), 2, "{members}");
     assert!(said.stderr.contains("\"status_code\":200"), "{said:?}");
-    assert_eq!(logs.iter().all(|log| log.contains("by VXLAN")), mode == "emulate-tap", "{}", logs.join("\n"));
+    assert_eq!(logs.iter().all(|log| log.contains("kernel VXLAN")), mode == "emulate-tap", "{}", logs.join("\n"));
 }
 
-/// Two pods that get a new version of their engine as a StatefulSet does it: the last one first, and the next when that is ready.
+/// Upgrades the engine of two pods as a StatefulSet would: highest ordinal first, and the next one when it is ready.
 const VERSIONS: &str = r#"
 "$STEAD" pod authority "$STATE/authority"
 declare -a pids
@@ -173,13 +173,13 @@ fn a_dry_run_prints_the_plan_and_makes_nothing() {
     let plan: Value = serde_json::from_str(&dry("").stdout).unwrap();
     assert_eq!((&plan["replica"], &plan["address"]), (&300.into(), &"10.212.1.45/16".into()), "{plan}");
     assert!(!data.exists());
-    for (more, why) in [("lan: 10.1.0.0/19", "room for 255 pods"), ("engine: lxd", "images/pod-lxd.yaml")] {
+    for (more, why) in [("lan: 10.1.0.0/19", "fits only 255 pods"), ("engine: lxd", "images/pod-lxd.yaml")] {
         let said = dry(more);
         assert!(said.code == 2 && said.stderr.contains(why), "{said:?}");
     }
 }
 
-/// A pod by itself, as the first process of its namespaces: what the scripts below begin with.
+/// Script prefix for a single pod that runs as PID 1 of its namespaces.
 const ALONE: &str = r#"
 set -eu
 mount -t tmpfs none /run
@@ -211,8 +211,8 @@ launch() {
 }
 "#;
 
-/// A pod whose first process is killed at moments of its first and of its second start. `KILLS`: seconds after which, in the first start
-/// and in later ones.
+/// Kills a pod at various moments during startup. `KILLS` lists the delays in seconds, for the first start and then,
+/// after `;`, for later starts.
 const KILLED: &str = r#"
 # As a runtime does, this waits for the pod's last process.
 killed() {
@@ -256,14 +256,14 @@ fn a_pod_killed_at_any_moment_comes_back_with_its_instance() {
         &format!("mode: emulate\nimage: incus-node\ncpus: 1\nmemory: 1GiB\ndata: {{path: {dir}/data}}\nstorage: {{path: {dir}/storage}}\n"),
     );
     image::networked(&w.state, "tiny").unwrap();
-    // Its kernel, its disk, its engine's first start, its membership.
+    // The delays cover the kernel boot, disk setup, the engine's first start and the bootstrap.
     let kills = "1 2 3 4 5 6 7 8 9 10 12 14 16; 3 5 7 9 11 13";
     let said = said(script(&w, &[ALONE, KILLED].concat()).env("KILLS", kills).output().unwrap());
     let log = fs::read_to_string(w.state.join("pod.log")).unwrap_or_default();
     assert!(said.code == 0 && said.stdout.ends_with("kept\n"), "{said:?}\n{log}");
 }
 
-/// A pod whose volume fills up and is made larger, and whose node then takes more memory than the pod's `CGROUP` allows.
+/// Fills and expands a pod's volume, and then makes its node exceed the memory limit of `CGROUP`.
 const SHORT: &str = r#"
 mkdir "$STATE/storage"
 mount -t tmpfs -o size=48m none "$STATE/storage"
@@ -306,7 +306,7 @@ pkill -TERM -P $pod
 wait $pod
 "#;
 
-/// A cgroup with a memory limit, for as long as this value lives.
+/// A cgroup with a memory limit, removed on drop.
 struct Limited(PathBuf);
 
 impl Limited {
@@ -314,7 +314,7 @@ impl Limited {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap();
         let (above, file) = match own.lines().find_map(|line| line.split_once(":memory:/")) {
             Some((_, path)) => (Path::new("/sys/fs/cgroup/memory").join(path), "memory.limit_in_bytes"),
-            // In version 2 a group with processes has none below it.
+            // In cgroup v2, a cgroup that has processes cannot have children with controllers.
             None => ("/sys/fs/cgroup".into(), "memory.max"),
         };
         let group = Self(above.join(name));
@@ -348,7 +348,7 @@ fn a_pod_short_of_room_and_memory_says_so_and_goes_on() {
         ),
     );
     image::networked(&w.state, "tiny").unwrap();
-    // Less than the machine and QEMU take together.
+    // The limit is below what the guest and QEMU need together.
     let cgroup = Limited::new(&format!("t-pod-{}", std::process::id()), "1100M");
     let said = said(script(&w, &[ALONE, SHORT].concat()).env("CGROUP", &cgroup.0).output().unwrap());
     let log = fs::read_to_string(w.state.join("pod.log")).unwrap_or_default();
@@ -356,8 +356,8 @@ fn a_pod_short_of_room_and_memory_says_so_and_goes_on() {
     println!("{log}");
 }
 
-/// compose.yaml with Debian 12's own podman, which keeps what it makes in a folder of the test's. A member, an instance on it, and both
-/// again after a `down`.
+/// Runs compose.yaml with Debian 12's podman and private storage. Starts a member and an instance, and checks that both
+/// return after `down` and `up`.
 const COMPOSE: &str = r#"
 set -eu
 mount -t tmpfs none /run

@@ -1,5 +1,7 @@
-//! `stead provision`, and what it is for: examples/ha-registry as its README has it. A client pushes to and pulls from
-//! the shared address of two registries while a rebalance moves them, members are rebooted, and one dies.
+//! Tests `stead provision` by following the README of examples/ha-registry.
+//!
+//! A client pushes to and pulls from the shared address of two registries while they are rebalanced, members are
+//! rebooted, and one member loses power.
 
 use crate::{
     common::{Said, World, eventually, said},
@@ -38,28 +40,28 @@ use stead_testkit::{
     wait::{SOON, within},
 };
 
-/// Of the image, and of the example's cluster.
+/// The name of the image and of the example's cluster.
 const NAME: &str = "ha-registry";
-/// The example itself may be up on this host.
+/// Differs from `NAME`, because the example itself may be running on this host.
 const CLUSTER: &str = "fl-registry";
 const REGISTRIES: [&str; 2] = ["registry-0", "registry-1"];
-/// Of registry.yml.
+/// The virtual IP address in registry.yml.
 const SHARED: Ipv4Addr = Ipv4Addr::new(10, 88, 0, 50);
 const PORT: u16 = 5000;
-/// Given to the members by `stead fleet frontend`.
+/// The virtual IP address for the members' API, from `stead fleet frontend`.
 const MEMBERS: &str = "10.88.0.51";
 /// The network namespace of the cluster.
 const NETNS: &str = "stead-fl-registry";
 
-/// How long a client may have to repeat a request while a registry is moved on purpose.
+/// The longest outage that a client may see during a planned move.
 const RETRY: Duration = Duration::from_secs(2);
-/// How long a connection may take. Kernels make it, however busy the registry is.
+/// The connect timeout. The kernel accepts connections even if the registry is busy.
 const CONNECT: Duration = Duration::from_millis(500);
-/// A connection that is silent for so long is probed, and reset if another host has the address by then. The least that TCP allows.
+/// The TCP keepalive interval, at the minimum that TCP allows. A probe resets the connection if the address has moved.
 const PROBE: Duration = Duration::from_secs(1);
-/// Between two requests.
+/// The delay between requests.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long a registry may take to boot and to catch up on a busy machine: seconds on an idle one.
+/// Time for a registry to boot and catch up on a busy host. It takes seconds on an idle one.
 const BOOT: Duration = Duration::from_secs(240);
 
 fn example(file: &str) -> String {
@@ -73,7 +75,7 @@ fn a_registry_outlives_its_hosts() {
         return skipped(test, "ansible-core is not installed");
     }
     let Some(w) = World::new(test, &["incus-node", "ha-registry"]) else { return };
-    // Any port of this host: another test may use the example's.
+    // Use a random host port, because another test may use the example's.
     let cluster = fs::read_to_string(example("cluster.yaml")).unwrap().replace(":8443:any", ":0:any");
     let cluster = cluster.replace(&format!("name: {NAME}"), &format!("name: {CLUSTER}"));
     assert!(cluster.contains("127.0.0.1:0:any:8443"), "{cluster}");
@@ -85,21 +87,21 @@ fn a_registry_outlives_its_hosts() {
     let mut parts = Parts::new();
     if parts.run("provisioned", || provisioned(&f)).is_some() {
         let traffic = Traffic::begin();
-        parts.run("one address for the members", || frontend(&f));
+        parts.run("a shared address for the members", || frontend(&f));
         parts.run("rebalance", || rebalance(&f, &traffic));
         parts.run("upgrade", || upgrade(&f, &traffic));
-        parts.run("death of a member", || death(&f, &traffic));
+        parts.run("power loss of a member", || death(&f, &traffic));
     }
     parts.end();
     f.w.down(f.name);
 }
 
-/// As in the README of the example, without its last argument.
+/// Runs `stead provision` as in the example's README, with `more` as the final arguments.
 fn provision(f: &Fleet, name: &str, more: &[&str]) -> Said {
     let began = Instant::now();
     let script = example("bootstrap.sh");
     let args = [&["provision", name, "--cluster", f.name, "--bootstrap", &script, "--json"], more].concat();
-    // Ansible refuses other encodings.
+    // Ansible requires a UTF-8 locale.
     let said = said(f.w.command(&args).env("LC_ALL", "C.UTF-8").output().unwrap());
     println!("{args:?}: exit {} in {:?}\n{}{}", said.code, began.elapsed(), said.stderr, said.stdout);
     said
@@ -111,8 +113,8 @@ fn steps(said: &Said) -> Vec<String> {
     steps.map(|step| step["step"].as_str().unwrap().to_owned()).collect()
 }
 
-/// One registry is created and reached by ssh. The other one is there already, as after `terraform apply`, on the wrong
-/// member and stopped; it is reached through the engine.
+/// Provisions both registries. The first is created and reached over SSH. The second already exists, stopped and on the
+/// wrong member as after `terraform apply`, and is reached through the engine.
 fn provisioned(f: &Fleet) {
     let playbook = example("registry.yml");
     let key = f.w.state.join("key").to_str().unwrap().to_owned();
@@ -130,7 +132,7 @@ fn provisioned(f: &Fleet) {
     let first = provision(f, REGISTRIES[0], &create);
     assert_eq!(first.code, 0);
     assert_eq!(steps(&first), ["create", "start", "bootstrap", "authorise", "await-ssh", "ansible"]);
-    // Again: nothing but what may always be repeated.
+    // A second run repeats only the idempotent steps.
     let again = provision(f, REGISTRIES[0], &by_ssh);
     assert_eq!((again.code, steps(&again)), (0, vec!["authorise".to_owned(), "await-ssh".to_owned()]));
 
@@ -142,9 +144,9 @@ fn provisioned(f: &Fleet) {
     let second = provision(f, REGISTRIES[1], &["--ansible", &playbook]);
     assert_eq!((second.code, steps(&second)[0].as_str()), (0, "move"));
     let places = f.places(&REGISTRIES);
-    assert_ne!(places[0], places[1], "a strictly spread group is together");
+    assert_ne!(places[0], places[1], "members of a strictly spread group share a host");
 
-    // A script that fails fails, and is not remembered.
+    // A failed script is not recorded as done, so it runs again.
     let fails = f.w.file("fails", "echo so it goes; exit 7\n");
     for _ in 0..2 {
         let said = f.w.stead(&["provision", REGISTRIES[1], "--cluster", f.name, "--bootstrap", &fails]);
@@ -158,7 +160,7 @@ fn provisioned(f: &Fleet) {
     paired(f);
 }
 
-/// The registry that has the shared address.
+/// Returns the registry that holds the shared address.
 fn holder(f: &Fleet) -> Option<&'static str> {
     REGISTRIES.into_iter().find(|name| {
         let now = f.runtime.block_on(f.client.instance_full(PROJECT, name)).unwrap();
@@ -173,16 +175,17 @@ fn run(f: &Fleet, name: &str, argv: &[&str]) {
     assert!(done.code == 0, "{name}: {argv:?}: {}", String::from_utf8_lossy(&done.stderr));
 }
 
-/// Waits until one registry has the address and the other one stands by. One that was moved boots first.
+/// Waits until one registry is active and the other is on standby. A moved registry has to boot first.
 fn paired(f: &Fleet) {
     let ready = format!(
         "until test -e /run/registry/standby || ip -o address | grep -qF ' {SHARED}/'; do sleep 0.2; done"
     );
     REGISTRIES.into_iter().for_each(|name| run(f, name, &["sh", "-c", &ready]));
-    eventually("one of them has the address", || holder(f).is_some());
+    eventually("a registry holds the shared address", || holder(f).is_some());
 }
 
-/// The registry on this member, which gets the address. The client has noticed when this returns.
+/// Moves the shared address to the registry on `member`, waits until the client has followed, and returns that
+/// registry.
 fn holder_on(f: &Fleet, traffic: &Traffic, member: &str) -> &'static str {
     let places = f.places(&REGISTRIES);
     let at = places.iter().position(|place| place == member).unwrap_or_else(|| panic!("{places:?}"));
@@ -195,7 +198,7 @@ fn holder_on(f: &Fleet, traffic: &Traffic, member: &str) -> &'static str {
     REGISTRIES[at]
 }
 
-/// keepalived and HAProxy run in the registries by the configurations that are printed, and give the members one
+/// Installs the generated keepalived and HAProxy configurations in the registries, which gives the members a shared
 /// address.
 fn frontend(f: &Fleet) {
     let address = format!("{MEMBERS}/24");
@@ -213,13 +216,13 @@ fn frontend(f: &Fleet) {
         run(f, name, &["systemctl", "restart", "haproxy"]);
         run(f, name, &["systemctl", "reload", "keepalived"]);
     }
-    eventually("the members answer at their address", || members_answer(f));
+    eventually("the members respond at their shared address", || members_answer(f));
 }
 
-/// Whether the cluster answers at the address of its members, with its own certificate and by ours.
+/// Returns whether the cluster's API responds at the members' shared address with mutual TLS.
 fn members_answer(f: &Fleet) -> bool {
     let Endpoint::Https { fingerprint, identity, .. } = f.client.endpoint().clone() else {
-        panic!("a socket")
+        panic!("expected an HTTPS endpoint")
     };
     let (address, dialect) = (format!("{MEMBERS}:8443"), f.client.dialect());
     let ask = move || {
@@ -231,9 +234,9 @@ fn members_answer(f: &Fleet) -> bool {
     matches!(thread::spawn(ask).join().unwrap(), Ok(Ok(members)) if members.len() == 3)
 }
 
-/// A registry with the address is moved to another member.
+/// Moves the active registry to another member.
 fn rebalance(f: &Fleet, traffic: &Traffic) {
-    // The other one stays on the first member, or this one gets there: so the next part finds one there.
+    // Never drain node1, so that the next part finds a registry there.
     let places = f.places(&REGISTRIES);
     let from = places.iter().find(|place| *place != "node1").unwrap();
     let moved = holder_on(f, traffic, from);
@@ -244,7 +247,7 @@ fn rebalance(f: &Fleet, traffic: &Traffic) {
     traffic.copied(f);
 }
 
-/// The member with the address is rebooted, or with more faults all of them, one after the other.
+/// Reboots the member with the active registry. The long run reboots all members in turn.
 fn upgrade(f: &Fleet, traffic: &Traffic) {
     holder_on(f, traffic, "node1");
     let all = has_time();
@@ -255,23 +258,23 @@ fn upgrade(f: &Fleet, traffic: &Traffic) {
     traffic.copied(f);
 }
 
-/// The first member dies, and with it the registry that has the address. The addresses of the cluster itself lead to
-/// the others, too.
+/// Cuts power to the first member, which has the active registry, and checks that the registry and the cluster API fail
+/// over.
 fn death(f: &Fleet, traffic: &Traffic) {
     let dead = holder_on(f, traffic, "node1");
     let other = REGISTRIES.into_iter().find(|name| *name != dead).unwrap();
     let died = SystemTime::now();
-    let ((), gap) = traffic.measure("the death of a member", || f.cut_power("node1"));
-    eventually("the client goes on", || f.runtime.block_on(f.client.members()).is_ok());
-    // It misses three advertisements, one a second; on a busy machine it also wakes late.
+    let ((), gap) = traffic.measure("a member's power loss", || f.cut_power("node1"));
+    eventually("the API client fails over", || f.runtime.block_on(f.client.members()).is_ok());
+    // keepalived waits for three missed advertisements at one per second, and longer on a busy host.
     let failover = became_master(f, other).duration_since(died).unwrap();
     println!("keepalived took over after {failover:?}");
     assert!(gap <= failover + RETRY, "nothing could be pushed or pulled for {gap:?}");
     f.w.ok(&["env", f.name]);
-    eventually("the members answer at their address", || members_answer(f));
+    eventually("the members respond at their shared address", || members_answer(f));
 }
 
-/// When keepalived last took the registries' address there, by its own log.
+/// Returns when keepalived on `name` last became master, according to its log.
 fn became_master(f: &Fleet, name: &str) -> SystemTime {
     let command = ["journalctl", "--unit=keepalived", "--output=short-unix", "--no-pager"];
     let command = exec::Command::new(command);
@@ -282,10 +285,10 @@ fn became_master(f: &Fleet, name: &str) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs_f64(time.unwrap_or_else(|| panic!("{log}")))
 }
 
-/// A client of the registries, in the cluster's network: pushes a layer and pulls it, and an older one, without pause.
+/// A client on the cluster's network that continuously pushes a layer, pulls it, and pulls an older one.
 ///
-/// A gap is the time that it spends on requests that fail, one after the other. A request that succeeds slowly is not a gap, and neither
-/// is the time for which a busy machine does not run the client: both are in the printed time between two successes.
+/// A gap is the time spent on consecutive failed requests. Slow successes and scheduling delays on a busy host do not
+/// count; they only show in the printed time between successes.
 struct Traffic {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
@@ -294,24 +297,24 @@ struct Traffic {
 #[derive(Default)]
 struct Shared {
     is_over: AtomicBool,
-    /// How many layers were pushed.
+    /// The number of layers pushed.
     pushed: AtomicUsize,
-    /// How many of them were seen in both registries. These must never be missing.
+    /// The number of layers confirmed in both registries. These must never be lost.
     copied: AtomicUsize,
     seen: Mutex<Seen>,
 }
 
-/// What the client has seen since it was last asked.
+/// The client's statistics for the current measurement.
 #[derive(Default)]
 struct Seen {
     layers: u32,
     /// The longest gap.
     longest: Duration,
-    /// The longest time from one success to the next.
+    /// The longest time between two successes.
     slowest: Duration,
-    /// What went wrong, in the first line of each error.
+    /// The first line of each error.
     faults: Vec<String>,
-    /// Older layers that were not there any more. They are pushed again, as `docker push` does.
+    /// The number of older layers that were missing. They are pushed again, as `docker push` would.
     lost: u32,
 }
 
@@ -332,13 +335,13 @@ impl Traffic {
         self.shared.seen()
     }
 
-    /// Waits for an exchange that begins from now on and succeeds.
+    /// Waits for an exchange that starts after this call and succeeds.
     fn works(&self) {
         let before = self.now().layers;
-        within(BOOT, "the client works", || self.now().layers > before + 1);
+        within(BOOT, "the client completes an exchange", || self.now().layers > before + 1);
     }
 
-    /// Waits until both registries have every layer that was pushed so far, and the client works.
+    /// Waits until both registries have all layers pushed so far, and the client succeeds again.
     fn copied(&self, f: &Fleet) {
         paired(f);
         let layers = self.shared.copied.load(Ordering::Relaxed)..self.shared.pushed.load(Ordering::Relaxed);
@@ -356,20 +359,20 @@ impl Traffic {
                     });
                 }
             };
-            assert!(thread::spawn(has_all).join().is_ok(), "{name} lacks layers");
+            assert!(thread::spawn(has_all).join().is_ok(), "{name} is missing layers");
         }
         self.shared.copied.store(layers.end, Ordering::Relaxed);
         self.works();
     }
 
-    /// Does something, until the client works again. It may have had to repeat a request.
+    /// Runs `work`, and asserts that the client's longest gap is at most [`RETRY`].
     fn during<T>(&self, what: &str, work: impl FnOnce() -> T) -> T {
         let (result, gap) = self.measure(what, work);
         assert!(gap <= RETRY, "{what}: nothing could be pushed or pulled for {gap:?}");
         result
     }
 
-    /// Does something, until the client works again; and its longest gap.
+    /// Runs `work`, waits until the client succeeds again, and returns the longest gap.
     fn measure<T>(&self, what: &str, work: impl FnOnce() -> T) -> (T, Duration) {
         *self.now() = Seen::default();
         let result = work();
@@ -377,7 +380,7 @@ impl Traffic {
         let Seen { layers, longest, slowest, faults, lost } = &*self.now();
         println!("{what}: {layers} layers, the longest gap was {longest:?}");
         println!("{what}: at most {slowest:?} between two successes; faults: {faults:?}");
-        assert_eq!(*lost, 0, "{what}: layers are lost");
+        assert_eq!(*lost, 0, "{what}: layers were lost");
         (result, *longest)
     }
 }
@@ -421,23 +424,24 @@ impl Shared {
     }
 }
 
-/// For how long at most a client had no sign of life from the address when it got this error. Before that, the registry was only slow.
+/// Returns the longest time that the address can have been unresponsive before `error`. Any earlier time counts as
+/// slowness, not as a gap.
 fn silence_before(error: &io::Error) -> Duration {
     match (error.kind(), error.raw_os_error()) {
-        // The registry has accepted the request, and never answered.
+        // The registry accepted the request but never responded.
         (io::ErrorKind::WouldBlock, _) => SOON,
-        // The probe was not answered either.
+        // The keepalive probe also timed out.
         (io::ErrorKind::TimedOut, Some(_)) => 2 * PROBE,
         (io::ErrorKind::ConnectionReset, _) => PROBE,
         _ => CONNECT,
     }
 }
 
-/// Pushes the layer of this number, pulls it, and an older one; whether that was there.
+/// Pushes and pulls layer `number`, and then pulls `older`. Returns whether the older layer still existed.
 fn exchange(number: usize, older: Option<usize>) -> io::Result<bool> {
     push(number)?;
     if !pull(SHARED, number)? {
-        return Err(io::Error::other("a layer was pushed and is not there"));
+        return Err(io::Error::other("a pushed layer is missing"));
     }
     match older {
         Some(older) if !pull(SHARED, older)? => push(older).map(|()| false),
@@ -445,7 +449,7 @@ fn exchange(number: usize, older: Option<usize>) -> io::Result<bool> {
     }
 }
 
-/// A layer, and its digest.
+/// Returns a layer's contents and digest.
 fn layer(number: usize) -> (Vec<u8>, String) {
     let contents = format!("layer {number}\n").repeat(1000).into_bytes();
     let digest = format!("sha256:{}", tls::fingerprint(&contents));
@@ -464,7 +468,7 @@ fn push(number: usize) -> io::Result<()> {
     }
 }
 
-/// Whether the layer is there.
+/// Returns whether the registry has the layer.
 fn pull(registry: Ipv4Addr, number: usize) -> io::Result<bool> {
     let (contents, digest) = layer(number);
     match request(registry, &format!("GET /v2/app/blobs/{digest}"), b"")? {
@@ -474,7 +478,7 @@ fn pull(registry: Ipv4Addr, number: usize) -> io::Result<bool> {
     }
 }
 
-/// Status, head and body of the answer to a request.
+/// Sends an HTTP request, and returns the status, headers and body of the response.
 fn request(registry: Ipv4Addr, line: &str, body: &[u8]) -> io::Result<(u16, String, Vec<u8>)> {
     let mut stream = TcpStream::connect_timeout(&(registry, PORT).into(), CONNECT)?;
     stream.set_read_timeout(Some(SOON))?;

@@ -1,4 +1,4 @@
-//! The switch as a process, and real machines on it.
+//! Tests `stead switch` as a process, with real machines.
 
 use crate::common::{Said, World, said};
 use rustix::process::{Pid, Signal, kill_process};
@@ -15,11 +15,11 @@ use stead_testkit::{
     wait::{EMULATED, eventually, within},
 };
 
-/// A `stead` that ends with this: a switch or a machine.
+/// A `stead` process that is killed on drop.
 struct Running(Child);
 
 impl Running {
-    /// Starts a switch, and waits until it has made its socket.
+    /// Starts a switch, and waits until its socket exists.
     fn switch(socket: &Path) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
         let command = command.args(["switch", "run", "--seed", "7"]).arg(socket).stderr(Stdio::piped());
@@ -28,7 +28,7 @@ impl Running {
         BufReader::new(child.stderr.as_mut().unwrap()).read_line(&mut said).unwrap();
         assert_eq!(
             said,
-            format!("stead: the switch runs; machines connect by --nic switch:{}\n", socket.display())
+            format!("stead: switch is running; connect machines with --nic switch:{}\n", socket.display())
         );
         Self(child)
     }
@@ -67,14 +67,14 @@ fn it_leaves_nothing_and_replaces_what_a_killed_one_left() {
     assert!(path.exists());
     let mut running = Running::switch(&path);
     let second = stead(&["switch", "run", socket]);
-    assert!(second.code == 2 && second.stderr.contains("a switch runs at"), "{second:?}");
+    assert!(second.code == 2 && second.stderr.contains("a switch is already running at"), "{second:?}");
 
     let _machine = UnixStream::connect(&path).unwrap();
     eventually("the machine is connected", || status(socket)["ports"][0]["connected"] == true);
     let done = stead(&["switch", "fault", socket, "1", "--to", "--delay", "20ms", "--loss", "1%"]);
-    assert_eq!((done.code, done.stdout.as_str()), (0, "port 1: to it: delay 20ms, loss 1%\n"), "{done:?}");
+    assert_eq!((done.code, done.stdout.as_str()), (0, "port 1: to machine: delay 20ms, loss 1%\n"), "{done:?}");
     let shown = stead(&["switch", "status", socket]).stdout;
-    assert!(shown.contains("to it: delay 20ms, loss 1%") && shown.contains("seed 7"), "{shown}");
+    assert!(shown.contains("to machine: delay 20ms, loss 1%") && shown.contains("seed 7"), "{shown}");
     let done = stead(&["switch", "fault", socket, "1", "--clear", "--rate", "10mbit"]);
     assert_eq!(done.stdout, "port 1: rate 10mbit\n", "{done:?}");
     let refused = stead(&["switch", "fault", socket, "web", "--clear"]);
@@ -108,12 +108,12 @@ fn machines_reach_each_other() {
     let names: Vec<&Value> = shown["ports"].as_array().unwrap().iter().map(|port| &port["name"]).collect();
     assert!(names.contains(&&"one".into()) && names.contains(&&"other".into()), "{shown}");
     other.ends_by(Signal::QUIT);
-    within(EMULATED, "the switch sees the machines go", || {
+    within(EMULATED, "all ports are disconnected", || {
         status(socket)["ports"].as_array().unwrap().iter().all(|port| port["connected"] == false)
     });
 }
 
-/// Sends 100 MiB of random data to a machine, and keeps their digest; the other end does the same with what it gets.
+/// Scripts that send and receive 100 MiB of random data, and save its digest on each side.
 const GIVE: &str = "perl -MIO::Socket::INET -e '
     $s = IO::Socket::INET->new(\"10.9.0.2:5001\"); open R, \"/dev/urandom\"; open D, \"|md5sum >/root/sum\";
     for (1 .. 100) { sysread(R, $b, 1 << 20); print D $b; print $s $b } close $s;
@@ -123,7 +123,7 @@ const TAKE: &str = "perl -MIO::Socket::INET -e '
     while (sysread($c, $b, 1 << 20)) { print D $b }
     close D; rename \"/root/sum\", \"/root/digest\"' >/dev/null 2>&1 </dev/null & sleep 0.5";
 
-/// The switch uses the memory of two machines, and the third, for its metadata, speaks to it over a socket.
+/// Two machines use vhost-user. The third uses the stream transport because it has metadata.
 #[test]
 fn machines_are_suspended_and_switches_killed_while_data_pass() {
     const TEST: &str = "machines_are_suspended_and_switches_killed_while_data_pass";
@@ -153,17 +153,17 @@ fn machines_are_suspended_and_switches_killed_while_data_pass() {
     };
     assert_eq!(ports.iter().map(is_shared).collect::<Vec<_>>(), [true, true, false]);
 
-    // What arrives while the memory is being written down is in it, too.
+    // Frames that arrive while memory is being saved must be included in the saved state.
     exec("two", TAKE);
     exec("one", GIVE);
     exec("one", "sleep 1");
     w.ok(&["machine", "suspend", "two"]);
     w.ok(&["machine", "start", "two"]);
     let digest = |name: &str| w.stead(&["machine", "exec", name, "--", "cat", "/root/digest"]).stdout;
-    within(EMULATED, "all data arrive", || ["one", "two"].iter().all(|name| digest(name).len() > 32));
+    within(EMULATED, "all data has arrived", || ["one", "two"].iter().all(|name| digest(name).len() > 32));
     assert_eq!(digest("one"), digest("two"));
 
-    // A machine goes on without its switch, which finds all of them when it is back.
+    // A machine resumes without its switch, and all machines reconnect when the switch restarts.
     w.ok(&["machine", "suspend", "one"]);
     assert_eq!(switch.ends_by(Signal::KILL), None);
     w.ok(&["machine", "start", "one"]);

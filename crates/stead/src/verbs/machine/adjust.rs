@@ -11,15 +11,15 @@ use stead_model::{
     machine::{DiskWord, NicWord},
 };
 
-/// Change limits of a machine's devices while it runs, and for later.
+/// Change a machine's rate limits or balloon size; the change persists.
 ///
-/// The words are those of `stead machine run`; a limit that is not named any more is lifted. The guest learns the new size of a disk
-/// that has grown.
+/// Devices use the same syntax as in `stead machine run`. Limits that you omit are removed. If a disk image was
+/// resized, the guest is notified of the new size.
 ///
 /// Example: stead machine adjust web --disk data.img:bytes=10MiB/s
 #[derive(Debug, Args)]
 pub struct Adjust {
-    /// The machine.
+    /// Name of the machine.
     name: NodeName,
     #[command(flatten)]
     limits: Words,
@@ -28,13 +28,13 @@ pub struct Adjust {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 struct Words {
-    /// One of its disks, with its limits; may be repeated.
+    /// An attached disk and its new rate limits; may be repeated.
     #[arg(long = "disk", value_name = "PATH[:OPTION]", value_hint = ValueHint::FilePath)]
     disks: Vec<DiskWord>,
-    /// One of its interfaces, with its limits; may be repeated.
+    /// An attached NIC and its new rate limits; may be repeated.
     #[arg(long = "nic", value_name = "WORD[:OPTION]")]
     nics: Vec<NicWord>,
-    /// Memory that this host takes back.
+    /// Amount of memory to reclaim from the guest.
     #[arg(long, value_name = "SIZE")]
     balloon: Option<Bytes>,
 }

@@ -1,4 +1,4 @@
-//! `stead machine attach`, and the devices that `detach` takes away again.
+//! `stead machine attach`, and the device arguments that it shares with `detach`.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -11,34 +11,34 @@ use stead_model::{
     machine::{DiskWord, NicKind, NicWord},
 };
 
-/// Give a machine more disks and interfaces while it runs, and for later (QEMU).
+/// Hotplug disks or NICs (QEMU only); the change persists.
 ///
-/// The words are those of `stead machine run`. Prints what an image calls the disk. That may change at the next start: mount it by
-/// the name or identifier of its filesystem. Interfaces are taps and switches.
+/// Devices use the same syntax as in `stead machine run`. NICs must be taps or switches. For each disk, prints its
+/// device path in the guest. The path may change at the next start, so mount the disk by file system label or UUID.
 ///
 /// Example: stead machine attach web --disk data.img
 #[derive(Debug, Args)]
 pub struct Attach {
-    /// The machine.
+    /// Name of the machine.
     name: NodeName,
     #[command(flatten)]
     devices: Words,
 }
 
-/// Devices, as they are typed.
+/// The `--disk` and `--nic` arguments.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub struct Words {
-    /// A file or block device as a disk; may be repeated.
+    /// A disk image or block device; may be repeated.
     #[arg(long = "disk", value_name = "PATH[:ro][:OPTION]", value_hint = ValueHint::FilePath)]
     disks: Vec<DiskWord>,
-    /// An interface: `switch:SOCKET`, or the name of a tap; may be repeated.
+    /// A NIC: `switch:SOCKET` or the name of a tap device; may be repeated.
     #[arg(long = "nic", value_name = "WORD[/MAC][:OPTION]")]
     nics: Vec<NicWord>,
 }
 
 impl Words {
-    /// With the paths of disks as seen from here.
+    /// Resolves the paths against the current directory.
     pub fn here(self, app: &App) -> Devices {
         let here = |disk: DiskWord| DiskWord { path: app.context.absolute(&disk.path), ..disk };
         Devices {
@@ -48,7 +48,7 @@ impl Words {
     }
 }
 
-/// A NIC from the command line, with `~` expanded in the path of its switch.
+/// Expands `~` in the path of a NIC's switch.
 pub fn expand_nic(app: &App, mut nic: NicWord) -> NicWord {
     if let (NicKind::Switch(socket), Some(home)) = (&mut nic.kind, app.context.tilde(&app.context.directory))
     {

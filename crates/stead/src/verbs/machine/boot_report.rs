@@ -1,4 +1,4 @@
-//! `stead machine boot-report`: where the time of a boot goes.
+//! `stead machine boot-report`: shows how long each boot step took.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -16,19 +16,19 @@ use stead_model::{
     agent::{EventKind, TimelineEvent},
 };
 
-/// The kernel counts a process's start in hundredths of a second, whatever its own clock (`USER_HZ`, proc_pid_stat(5)).
+/// Process start times in /proc are in `USER_HZ` ticks, which are always 10 ms (proc_pid_stat(5)).
 const MS_PER_TICK: u64 = 10;
-/// Characters of the longest bar in the table.
+/// Width of the longest bar in the table, in characters.
 const WIDTH: u64 = 40;
 
-/// Show where the time of a machine's last boot went: firmware, kernel, and each step of its node.
+/// Show how long each step of a machine's last boot took: firmware, kernel and init.
 ///
 /// Example: stead machine boot-report web --svg > boot.svg
 #[derive(Debug, Args)]
 pub struct BootReport {
-    /// The machine. It has to run.
+    /// Name of a running machine.
     name: NodeName,
-    /// Print a picture.
+    /// Print an SVG chart.
     #[arg(long, conflicts_with = "json")]
     svg: bool,
     /// Print JSON.
@@ -36,14 +36,11 @@ pub struct BootReport {
     json: bool,
 }
 
-/// A step of a boot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 struct Step {
-    /// What was done in it.
     what: String,
-    /// Milliseconds from the start of the machine's process to the step's end.
+    /// Time from the start of the machine's process to the end of this step.
     at_ms: u64,
-    /// How long it took.
     took_ms: u64,
 }
 
@@ -58,10 +55,10 @@ impl Run for BootReport {
         })?;
         let age = pid
             .and_then(age)
-            .ok_or_else(|| Error::failed(format!("machine {} has just ended or boots again", self.name)))?;
+            .ok_or_else(|| Error::failed(format!("machine {} has stopped or is rebooting", self.name)))?;
         let mut steps = steps(age, up, status.uptime_ms, &status.timeline);
         if machine.spec()?.is_some_and(|spec| !spec.backend.has_kernel()) {
-            // It has neither firmware nor a kernel of its own.
+            // A namespace machine has no firmware or kernel step.
             steps.drain(..2);
         }
         if self.json {
@@ -75,28 +72,30 @@ impl Run for BootReport {
     }
 }
 
-/// Milliseconds since the guest's kernel began.
+/// Returns the guest kernel's uptime in milliseconds.
 async fn uptime(agent: &Client) -> Result<u64> {
     let text = exec::printed(agent, &["cat", "/proc/uptime"]).await?;
     seconds(&String::from_utf8_lossy(&text))
-        .ok_or_else(|| Error::failed("the machine does not tell its uptime: its image has no `cat`"))
+        .ok_or_else(|| Error::failed("cannot read the machine's uptime; its image must contain `cat`"))
 }
 
-/// Milliseconds since a process of this host was started.
+/// Returns the age of a host process in milliseconds.
 fn age(pid: i32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is its name in parentheses, which may hold anything; the start is the 22nd.
+    // The start time is field 22. Split after the command name, which may contain spaces and parentheses.
     let started: u64 = stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(19)?.parse().ok()?;
     seconds(&fs::read_to_string("/proc/uptime").ok()?)?.checked_sub(started * MS_PER_TICK)
 }
 
-/// The first number of `/proc/uptime`, in milliseconds.
+/// Parses the first field of `/proc/uptime` as milliseconds.
 fn seconds(uptime: &str) -> Option<u64> {
     Some((uptime.split(' ').next()?.parse::<f64>().ok()? * 1000.0) as u64)
 }
 
-/// The steps from the start of the machine's process until its services ran. `age`, `kernel` and `init` say for how many milliseconds
-/// those three have run, at the same moment.
+/// Returns the boot steps up to the point where all services are running.
+///
+/// `age`, `kernel` and `init` are the uptimes in milliseconds of the machine's process, its kernel and its init,
+/// sampled at the same time.
 fn steps(age: u64, kernel: u64, init: u64, timeline: &[TimelineEvent]) -> Vec<Step> {
     let firmware = age.saturating_sub(kernel);
     let init_began = age.saturating_sub(init).max(firmware);
@@ -128,7 +127,7 @@ fn table(steps: &[Step]) -> String {
     output::table(&["STEP", "     TOOK", "       AT", ""], &rows)
 }
 
-/// A bar for each step, where it was in time.
+/// Renders the steps as a Gantt chart.
 fn svg(name: &NodeName, steps: &[Step]) -> String {
     const ROW: usize = 22;
     const LEFT: f64 = 260.0;

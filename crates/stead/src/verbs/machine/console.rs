@@ -27,22 +27,22 @@ use tokio::{
     sync::mpsc,
 };
 
-/// What is typed to leave: Ctrl-].
+/// Ctrl-], which detaches from the console.
 const ESCAPE: u8 = 0x1d;
-/// Lines of what was printed before.
+/// Lines of earlier output to show on attach.
 const BEFORE: usize = 10;
 
-/// Sit down at the serial console of a machine. Ctrl-] leaves it, and the machine runs on.
+/// Attach to a machine's serial console. Press Ctrl-] to detach.
 ///
-/// Where no terminal is, and with --follow or --tail, it only shows what the machine has printed.
+/// Without a terminal, or with --follow or --tail, only prints the console log.
 #[derive(Debug, Args)]
 pub struct Console {
-    /// The machine.
+    /// Name of the machine.
     name: NodeName,
-    /// Only show it, and keep printing what is added.
+    /// Print the console log and follow new output, without attaching.
     #[arg(long, short)]
     follow: bool,
-    /// Only show it, from the last N lines on.
+    /// Print the last N lines of the console log, without attaching.
     #[arg(long, short = 'n', value_name = "N")]
     tail: Option<u32>,
 }
@@ -58,12 +58,12 @@ impl Run for Console {
         let name = &self.name;
         let socket = console::connect(machine.dir()).map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => Error::bad_input_hint(
-                format!("the console of machine {name} cannot be typed to"),
-                format!("`stead machine console --follow {name}` shows it"),
+                format!("the console of machine {name} does not accept input"),
+                format!("view its output with `stead machine console --follow {name}`"),
             ),
             _ => Error::failed(format!("cannot connect to the console of machine {name}: {e}")),
         })?;
-        app.output.note(format_args!("stead: console of machine {name}; Ctrl-] leaves it"));
+        app.output.note(format_args!("stead: attached to the console of machine {name}; press Ctrl-] to detach"));
         app.output.print_raw(files::tail(&path, BEFORE))?;
         let _raw = Raw::enter()?;
         let (left, mut leaves) = mpsc::unbounded_channel();
@@ -76,7 +76,7 @@ impl Run for Console {
                     break;
                 }
             }
-            let _ = ended.send("the machine has ended or boots again");
+            let _ = ended.send("the machine has stopped or is rebooting");
         });
         thread::spawn(move || {
             let mut buffer = [0; 4096];
@@ -87,9 +87,9 @@ impl Run for Console {
                     break;
                 }
             }
-            let _ = left.send("the machine runs on");
+            let _ = left.send("detached; the machine is still running");
         });
-        // Whoever ends this by a signal has the terminal back as it was.
+        // Catch signals, so that the terminal mode is restored.
         let agent = machine.agent().ok();
         let why = app.wait_and_leave(async {
             let mut resized = signal(SignalKind::window_change())?;
@@ -106,7 +106,7 @@ impl Run for Console {
             let signals = ends.iter_mut().map(|end| Box::pin(end.recv()));
             Ok(tokio::select! {
                 why = leaves.recv() => why.unwrap_or_default(),
-                _ = select_all(signals) => "the machine runs on",
+                _ = select_all(signals) => "detached; the machine is still running",
                 () = fit => "",
             })
         })?;
@@ -116,7 +116,7 @@ impl Run for Console {
     }
 }
 
-/// Tells the guest how large the terminal is: a serial line does not. It does not matter if nobody there can be told.
+/// Sends the terminal size to the guest, since a serial line does not carry it. Failures are ignored.
 async fn fit(agent: &Client) {
     let Size { rows, columns } = terminal_size();
     let size = ["rows", &rows.to_string(), "cols", &columns.to_string()].map(str::to_owned);

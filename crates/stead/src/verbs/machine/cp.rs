@@ -9,13 +9,13 @@ use clap::Args;
 use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
 
-/// Copy files to and from machines: `NAME:PATH` names one there, `-` is a tar on stdin or stdout.
+/// Copy files to or from a machine. Use `NAME:PATH` for a path in the machine.
 #[derive(Debug, Args)]
 pub struct Cp {
-    /// From: local paths, or `NAME:PATH`, or `-` (a tar on stdin).
+    /// Local paths, `NAME:PATH`, or `-` to read a tar archive from stdin.
     #[arg(required = true)]
     source: Vec<String>,
-    /// To: a local directory or file, `NAME:PATH`, or `-` (a tar on stdout).
+    /// A local file or directory, `NAME:PATH`, or `-` to write a tar archive to stdout.
     #[arg(required = true)]
     destination: String,
 }

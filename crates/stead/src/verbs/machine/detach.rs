@@ -9,18 +9,18 @@ use clap::Args;
 use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
 
-/// Take disks and interfaces away from a machine while it runs, and for later (QEMU).
+/// Hot-unplug disks or NICs (QEMU only); the change persists.
 ///
-/// A disk that the guest uses stays: unmount it first.
+/// A disk that is in use cannot be detached. Unmount it in the guest first.
 ///
 /// Example: stead machine detach web --disk data.img
 #[derive(Debug, Args)]
 pub struct Detach {
-    /// The machine.
+    /// Name of the machine.
     name: NodeName,
     #[command(flatten)]
     devices: Words,
-    /// Also a disk whose use nobody can tell, as that of a machine without an agent.
+    /// Detach disks without checking that they are unused, for example on a machine without an agent.
     #[arg(long)]
     force: bool,
 }

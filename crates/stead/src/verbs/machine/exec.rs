@@ -9,12 +9,12 @@ use clap::Args;
 use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
 
-/// Run a command in a machine; its exit code is passed through.
+/// Run a command in a machine and exit with its exit code.
 ///
 /// Example: stead machine exec web -- ps aux
 #[derive(Debug, Args)]
 pub struct Exec {
-    /// The machine.
+    /// Name of the machine.
     name: NodeName,
     #[command(flatten)]
     command: exec::Command,

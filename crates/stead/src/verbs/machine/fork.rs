@@ -11,17 +11,17 @@ use stead_cluster::alone::{detached::Detached, fork};
 use stead_machine::backend;
 use stead_model::NodeName;
 
-/// Make more machines like one that is there, with what it has on its disk, and start them.
+/// Clone a machine, including its root disk, and start the clones.
 ///
-/// Each has its own copy of the disk, its own name, addresses, time and random numbers. They do not start their kernels but go on from a
-/// saved start of the image. What the first one has in memory, and the ports that lead to it, stay its own.
+/// Each fork gets its own copy of the disk, and its own name, addresses, clock and random seed. Forks are restored from
+/// a boot snapshot of the image instead of booting. They do not inherit the source machine's memory or published ports.
 ///
 /// Example: stead machine fork web -n 10
 #[derive(Debug, Args)]
 pub struct Fork {
-    /// The machine.
+    /// Name of the machine to clone.
     name: NodeName,
-    /// How many.
+    /// Number of forks to create.
     #[arg(short = 'n', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     count: u16,
 }
@@ -32,7 +32,7 @@ impl Run for Fork {
         let names = fork::names(&app.host, &self.name, usize::from(self.count))?;
         let facts = backend::observe(&app.host.state_dir);
         if let Ok(agent) = model.agent() {
-            // What was written last should be on the disk; an image without this program has its own ways.
+            // Flush recent writes before the disk is copied. Best effort, since the image may not have `sync`.
             let _ = app.wait(exec::printed(&agent, &["sync"]));
         }
         let mut made = Vec::new();
@@ -45,7 +45,7 @@ impl Run for Fork {
             for machine in &made {
                 if !app.wait(wait(app, machine))? {
                     return Err(Error::interrupted(format!(
-                        "interrupted: the forks of {} are removed",
+                        "interrupted; removed the forks of {}",
                         self.name
                     )));
                 }

@@ -9,13 +9,13 @@ use clap::{Args, ValueHint};
 use std::path::PathBuf;
 use stead_cluster::vm_config::{self, Imported};
 
-/// Turn Firecracker's own config file into a machine file.
+/// Convert a Firecracker configuration file to a machine file.
 ///
-/// Prints YAML for `stead machine run --spec`, which any backend can run. Paths stay as they are: put it into the same folder. What
-/// a machine file has no word for is named on standard error.
+/// Prints YAML for `stead machine run --spec` that works with any backend. Paths are copied unchanged, so save the
+/// output in the same directory as the input. Unsupported settings are listed on standard error.
 #[derive(Debug, Args)]
 pub struct ImportConfig {
-    /// A file for `firecracker --config-file`; - for standard input.
+    /// A file for `firecracker --config-file`, or `-` for standard input.
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
 }
@@ -25,7 +25,7 @@ impl Run for ImportConfig {
         let (name, text) = read_text(app, &self.file)?;
         let Imported { file, left_out } = vm_config::import(&name, &text)?;
         for what in left_out {
-            app.output.note(format_args!("stead: left out: {what}"));
+            app.output.note(format_args!("stead: not converted: {what}"));
         }
         app.output.print(vm_config::to_yaml(&file)?)?;
         Ok(Exit::SUCCESS)

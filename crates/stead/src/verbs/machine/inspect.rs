@@ -11,10 +11,10 @@ use stead_cluster::alone::detached::{Detached, Summary};
 use stead_machine::vm::Vm;
 use stead_model::{NodeName, agent::NodeStatus};
 
-/// Show everything that is known of a machine, as JSON.
+/// Show a machine's configuration and status as JSON.
 #[derive(Debug, Args)]
 pub struct Inspect {
-    /// The machine.
+    /// Name of the machine.
     name: NodeName,
 }
 
@@ -22,11 +22,11 @@ pub struct Inspect {
 struct Shown<'a> {
     #[serde(flatten)]
     summary: Summary,
-    /// Where its files are.
+    /// The machine's state directory.
     directory: &'a Path,
-    /// What its supervisor runs, or ran last.
+    /// The VM of the current or most recent run.
     machine: Option<Vm>,
-    /// What its agent says, if it answers.
+    /// The agent's status, if it responds.
     node: Option<NodeStatus>,
 }
 

@@ -9,13 +9,13 @@ use clap::Args;
 use stead_cluster::{ClusterError, alone::detached::Detached};
 use stead_model::NodeName;
 
-/// Show the logs of a machine's node or of one of its services.
+/// Show the logs of a machine's init or of one of its services.
 ///
-/// Each line begins with its time and, after a plus sign, the milliseconds since the machine began to boot. What its kernel prints is in
-/// `stead machine console`.
+/// Each line starts with a timestamp, followed by `+` and the milliseconds since boot. For kernel messages, use `stead
+/// machine console`.
 #[derive(Debug, Args)]
 pub struct Logs {
-    /// The machine.
+    /// Name of the machine.
     name: NodeName,
     #[command(flatten)]
     part: Part,
@@ -27,7 +27,8 @@ impl Run for Logs {
         let agent = machine.agent().map_err(|e| match e {
             ClusterError::MachineStopped(_) => Error::failed_hint(
                 e.to_string(),
-                format!("`stead machine console {name}` shows what it printed; `stead machine start {name}` starts it"),
+                format!("view its last output with `stead machine console {name}`, or start it with `stead machine \
+                 start {name}`"),
             ),
             e => e.into(),
         })?;

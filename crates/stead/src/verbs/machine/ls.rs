@@ -9,10 +9,10 @@ use clap::Args;
 use stead_cluster::alone::detached::{Detached, Summary};
 use stead_os::chain;
 
-/// Characters of a reason in the table.
+/// Reasons in the table are truncated to this many characters.
 const ROOM: usize = 50;
 
-/// List the machines in the background.
+/// List background machines.
 #[derive(Debug, Args)]
 pub struct Ls {
     /// Print JSON.
@@ -27,7 +27,7 @@ impl Run for Ls {
             match machine.summary() {
                 Ok(summary) => all.push(summary),
                 Err(e) => app.output.note(format_args!(
-                    "warning: {}; `stead machine start {}` makes it anew, with its disks",
+                    "warning: {}; run `stead machine start {}` to regenerate its state; its disks are kept",
                     chain(&e),
                     machine.name()
                 )),
@@ -45,13 +45,13 @@ impl Run for Ls {
     }
 }
 
-/// As much of a reason as a table has room for; `inspect` shows all of it.
+/// Truncates a reason for the table. `inspect` shows the full text.
 fn shortened(why: &str) -> String {
     let short: String = why.chars().take(ROOM).collect();
     if short.len() < why.len() { format!("{short}…") } else { short }
 }
 
-/// What it boots, without the folders; a file that is named by its digest is known by the beginning of that.
+/// Shortens an image or kernel path to its file name, or to 12 characters if the name is a digest.
 fn boots(what: &str) -> String {
     let name = what.rsplit('/').next().unwrap_or(what);
     let is_digest = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -60,7 +60,7 @@ fn boots(what: &str) -> String {
 
 fn row(machine: &Summary) -> Vec<String> {
     let phase = format!("{:?}", machine.phase).to_lowercase();
-    // The first line: an error may carry the end of a console.
+    // Use only the first line, because an error may include console output.
     let why = machine.why.as_ref().and_then(|why| why.lines().next());
     let publish: Vec<String> = machine.publish.iter().map(ToString::to_string).collect();
     vec![

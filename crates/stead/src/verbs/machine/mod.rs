@@ -1,4 +1,4 @@
-//! `stead machine`: a file each verb.
+//! `stead machine`: one module per subcommand.
 
 mod adjust;
 mod attach;
@@ -29,7 +29,7 @@ use crate::{
 };
 use clap::Args;
 
-/// Machines without a cluster: run one, and what is done with those in the background.
+/// Run and manage standalone machines, without a cluster.
 #[derive(Debug, Args)]
 pub struct Machine {
     #[command(subcommand)]

@@ -8,13 +8,13 @@ use crate::{
 use clap::Args;
 use stead_model::NodeName;
 
-/// Remove machines with the changes of their images. Disks that were given to them stay.
+/// Remove machines and their root disks. Disks added with --disk are kept.
 #[derive(Debug, Args)]
 pub struct Rm {
-    /// The machines.
+    /// Names of the machines.
     #[arg(required = true)]
     names: Vec<NodeName>,
-    /// Those that run, too: they are killed first.
+    /// Kill running machines before removing them.
     #[arg(long, short)]
     force: bool,
 }

@@ -46,18 +46,19 @@ use stead_model::{
 };
 use stead_os::{PathContext, chain};
 
-/// The exit code when the machine's kernel has panicked.
+/// Exit code for a guest kernel panic.
 const PANICKED: Exit = Exit(3);
-/// What is typed to stop the machine: Ctrl-].
+/// Ctrl-], which stops the machine.
 const ESCAPE: u8 = 0x1d;
 
-/// Run a machine: an image, a container image with a kernel of its own, or a kernel with disks.
+/// Run an image, a container image or a kernel as a machine.
 ///
-/// Its serial console is this terminal. Ctrl-] stops it cleanly, as SIGTERM does; a second one stops it at once. With -d it runs
-/// in the background, keeps an image's changes, and `stead machine` has verbs for it. Needs no root.
+/// By default the serial console is attached to this terminal. Ctrl-] or SIGTERM shuts the machine
+/// down cleanly; a second one kills it. With -d the machine runs in the background and its root
+/// disk persists. VM backends do not need root.
 ///
-/// Exit codes: 0 when it has powered off or was stopped, 3 when its kernel panicked, 1 when it could not be run, 2 for a wrong
-/// request.
+/// Exit codes: 0 if the machine powered off or was stopped, 1 if it could not be run, 2 for invalid
+/// arguments, 3 if its kernel panicked.
 ///
 /// Examples:
 ///   stead machine run base
@@ -67,103 +68,106 @@ const ESCAPE: u8 = 0x1d;
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct Start {
-    /// An image of the store; a container image: the folder or tar of an OCI layout, or what `docker save` wrote, with `:TAG` when
-    /// there are several in it; or a kernel: a file, vmlinux or bzImage.
+    /// An image name, a container image (an OCI layout directory or tar, or `docker save` output; append `:TAG` if it
+    /// holds several), or a kernel file (vmlinux or bzImage).
     #[arg(value_name = "IMAGE|CONTAINER|KERNEL", required_unless_present = "spec", value_parser = NonEmptyStringValueParser::new())]
     what: Option<String>,
-    /// A machine file: the same words under the same names. Options add to it, or take precedence.
+    /// Read settings from a machine file. Command-line options extend or override it.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     spec: Option<PathBuf>,
-    /// Run it in the background, and print its name when its services run.
+    /// Run in the background, and print the machine's name once its services are running.
     #[arg(long, short, conflicts_with = "console")]
     detach: bool,
-    /// Its name, also its hostname [default: made up]
+    /// Name and hostname of the machine [default: generated]
     #[arg(long)]
     name: Option<NodeName>,
-    /// What runs it: auto, qemu, firecracker; or namespace, on this host's own kernel, within a second and without another one's walls
-    /// around it (root)
+    /// Backend: auto, qemu, firecracker or namespace. namespace needs root and starts in under a second, without VM
+    /// isolation
     #[arg(long, value_parser = backend_choice)]
     backend: Option<BackendChoice>,
-    /// CPUs: a number, or a share of those that may be used here, as 50% [default: 1]
+    /// Number of CPUs, or a percentage of the host's, such as 50% [default: 1]
     #[arg(long, value_name = "N|P%")]
     cpus: Option<Cpus>,
-    /// Memory: an amount, or a share of what may be used here, at least 64MiB [default: 512MiB]
+    /// Memory size, or a percentage of the host's (at least 64MiB) [default: 512MiB]
     #[arg(long, value_name = "SIZE|P%")]
     memory: Option<Memory>,
-    /// A file or block device as a disk; may be repeated. Raw, or qcow2 if its name ends so.
+    /// Attach a disk image or block device; may be repeated. The format is raw, or qcow2 if the name ends in .qcow2.
     ///
-    /// `:bytes=10MiB/s` and `:ops=500/s` after it limit it, `:async` does its work in the background.
+    /// Append `:bytes=10MiB/s` or `:ops=500/s` to set a rate limit, or `:async` for asynchronous I/O.
     #[arg(long = "disk", value_name = "PATH[:ro][:OPTION]", value_hint = ValueHint::FilePath)]
     disks: Vec<DiskWord>,
-    /// A file that keeps an image's changes, made when missing [default: with -d one of its own, else memory]
+    /// Persist changes to the image in this root disk file, which is created if missing [default: a managed file with
+    /// -d, otherwise memory]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     keep: Option<PathBuf>,
-    /// The size that such a file is made with; it takes only what is used [default: 20GiB]
+    /// Size of a new root disk; the file is sparse [default: 20GiB]
     #[arg(long, value_name = "SIZE")]
     keep_size: Option<Bytes>,
-    /// An interface: `user` has a way out, `switch:SOCKET` and the name of a tap lead there; `none` for none; may be repeated
+    /// Add a NIC: `user` for internet access, `switch:SOCKET`, the name of a tap device, or `none`; may be repeated
     /// [default: user]
     ///
-    /// `:mtu=1400` after it sets its MTU; `:rx=10MiB/s`, `:tx=10MiB/s`, `:rx-ops=500/s` and `:tx-ops=500/s` limit what it receives and
-    /// sends, on Firecracker.
+    /// Append `:mtu=1400` to set the MTU. On Firecracker, `:rx=10MiB/s`, `:tx=10MiB/s`, `:rx-ops=500/s` and
+    /// `:tx-ops=500/s` set rate limits.
     #[arg(long = "nic", value_name = "WORD[/MAC][:OPTION]")]
     nics: Vec<String>,
-    /// A port of this host that leads to the machine; may be repeated.
+    /// Forward a host port to the machine; may be repeated.
     #[arg(long, value_name = "[ADDRESS:]PORT:PORT[/udp]")]
     publish: Vec<PublishWord>,
-    /// A JSON object for the guest to read at 169.254.169.254; may hold secrets.
+    /// Serve this JSON object to the guest at 169.254.169.254; it may contain secrets.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     metadata: Option<PathBuf>,
-    /// Its source of random numbers: `none`, or how much it gives, as 64KiB/s [default: as much as it asks for]
+    /// Entropy device: `none`, or a rate limit such as 64KiB/s [default: unlimited]
     #[arg(long, value_name = "none|RATE")]
     rng: Option<RngWord>,
-    /// Memory that this host takes back for as long as the guest can do without it.
+    /// Add a balloon device that reclaims this much memory unless the guest needs it.
     #[arg(long, value_name = "SIZE")]
     balloon: Option<Bytes>,
-    /// A socket to be made, which leads to the guest's vsock ports (Firecracker)
+    /// Create a Unix socket that connects to the guest's vsock ports (Firecracker only)
     #[arg(long, value_name = "SOCKET", value_hint = ValueHint::FilePath)]
     vsock: Option<PathBuf>,
-    /// Its chipset (QEMU) [default: q35 under KVM, pc by emulation]
+    /// QEMU machine type [default: q35 with KVM, pc under emulation]
     #[arg(long, value_name = "pc|q35")]
     machine_type: Option<MachineType>,
-    /// A graphics card: `stead machine screenshot` shows what is on its screen (QEMU)
+    /// Add a display, which `stead machine screenshot` can capture (QEMU only)
     #[arg(long)]
     screen: bool,
-    /// What its console may print, as 1MiB/s; the rest is lost (Firecracker)
+    /// Rate limit for console output, such as 1MiB/s; excess output is dropped (Firecracker only)
     #[arg(long, value_name = "RATE")]
     console_rate: Option<ConsoleRate>,
-    /// Lock the process that runs it into a directory, as a user of its own, or as this one (Firecracker, root)
+    /// Run the VMM in a chroot jail as a dedicated user, or as the given user (Firecracker only; needs root)
     #[arg(long, value_name = "UID:GID", num_args = 0..=1, require_equals = true, default_missing_value = "auto")]
     jail: Option<JailWord>,
-    /// The kernel's initrd.
+    /// The initrd to boot the kernel with.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     initrd: Option<PathBuf>,
-    /// Arguments for the kernel. Without `root=` and an initrd, the first disk is its root.
+    /// Kernel command line. Without `root=` or an initrd, the first disk is the root file system.
     #[arg(long, value_name = "WORDS", allow_hyphen_values = true)]
     cmdline: Option<String>,
-    /// Append the console's text to this file instead of showing it; with `socket:PATH`, make a socket that leads to the console.
+    /// Append console output to this file instead of printing it, or serve the console on a Unix socket with
+    /// `socket:PATH`.
     #[arg(long, value_name = "FILE|socket:PATH", value_hint = ValueHint::FilePath)]
     console: Option<PathBuf>,
-    /// Seconds it has for a clean shutdown [default: 30]
+    /// Seconds to wait for a clean shutdown before killing the machine [default: 30]
     #[arg(long, value_name = "SECONDS")]
     grace: Option<u32>,
-    /// Go on from a saved start of the image instead of starting its kernel. It is made when it is first needed.
+    /// Restore from a boot snapshot instead of booting. The snapshot is created on first use.
     #[arg(long)]
     fork: bool,
-    /// A program to run in an image, instead of a container's own. Its streams, signals and exit code are this command's.
+    /// A command to run in the machine, replacing a container's own. Standard streams, signals and the exit code are
+    /// passed through.
     #[arg(last = true, value_name = "PROGRAM")]
     command: Vec<String>,
-    /// Only print the machine and the commands that would run it, as JSON.
+    /// Print the resolved machine and the commands that would run it as JSON, without starting it.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// For clap.
+/// Parses the value of `--backend`.
 fn backend_choice(word: &str) -> Result<BackendChoice, String> {
     serde_json::from_value(word.into()).map_err(|e| e.to_string())
 }
 
-/// What `--dry-run` prints.
+/// The output of `--dry-run`.
 #[derive(Serialize)]
 struct DryRun<'a> {
     backend: Backend,
@@ -180,7 +184,7 @@ impl Run for Start {
         let place = alone::Place::new(&app.context.temp_dir)?;
         let name = match &file.name {
             Some(name) => name.clone(),
-            // Whose disk is kept goes by its name: it is the same machine the next time.
+            // Derive the name from the root disk, so that the machine has the same name on each run.
             None => match file.keep.as_deref().and_then(named_after) {
                 Some(name) => name,
                 None => place.name()?,
@@ -195,13 +199,14 @@ impl Run for Start {
             |port: &PublishWord| !port.udp && (file.kernel.is_some() || !port.listen.ip().is_loopback());
         if file.publish.iter().any(leads_by_passt) && !uplink::keeps_connections() {
             app.output.note(
-                "warning: this host's passt ends published connections after 80 s; that of Debian 13 does not",
+                "warning: this version of passt drops published connections after 80 s; the version in \
+                 Debian 13 fixes this",
             );
         }
         let on_this_kernel =
             matches!(file.backend, BackendChoice::Fixed(backend) if !backend.has_kernel()) && !dry_run;
         if on_this_kernel && !detach {
-            // It has no serial console: a shell comes by its agent.
+            // A namespace machine has no serial console, so run a shell through the agent.
             origin.program.get_or_insert_with(|| Program {
                 command: LOGIN_SHELL.map(str::to_owned).to_vec(),
                 environment: app
@@ -221,8 +226,8 @@ impl Run for Start {
         if let Some(program) = origin.program.take().filter(|_| !dry_run) {
             if console.is_some() {
                 return Err(Error::bad_input_hint(
-                    "--console is for the console, and a program's text is this command's",
-                    "write it to a file by `> FILE`, or leave out the program",
+                    "--console cannot be used with a command, whose output goes to standard output",
+                    "redirect the output with `> FILE`, or omit the command",
                 ));
             }
             drop(place);
@@ -252,7 +257,8 @@ impl Run for Start {
         let console = Console::open(app, &machine, console.as_deref())?;
         if machine.keeps_others() {
             app.output.note(
-                "warning: the kept changes were begun with another build of the image: what they replaced stays as it was",
+                "warning: the root disk was created from a different build of the image; files modified on \
+                 it hide their newer versions",
             );
         }
         machine.write()?;
@@ -266,18 +272,18 @@ impl Run for Start {
     }
 }
 
-/// Makes a machine in the background, and waits until it is up.
+/// Creates and starts a background machine, and waits until it is ready.
 fn detached(app: &App, facts: &HostFacts, name: &NodeName, request: &Request) -> Result<Exit> {
     let machine = Detached::create(&app.host, facts, name, request)?;
     let started = machine.start(&app.host, facts);
     if let Err(e) = started {
-        // There is nothing in it yet.
+        // The machine holds no data yet.
         machine.remove(true)?;
         return Err(e.into());
     }
     let up = match app.wait(super::start::wait(app, &machine)) {
         Err(e) if !machine.has_spoken() => {
-            // Nothing ever ran in it: the next attempt may have its name.
+            // The machine never ran, so remove it to free the name.
             machine.clone().remove(true)?;
             Err(e.without_hint())
         }
@@ -290,12 +296,12 @@ fn detached(app: &App, facts: &HostFacts, name: &NodeName, request: &Request) ->
         }
         false => {
             machine.remove(true)?;
-            Err(Error::interrupted(format!("interrupted: machine {name} is removed")))
+            Err(Error::interrupted(format!("interrupted; removed machine {name}")))
         }
     }
 }
 
-/// Runs a program in a machine that is there for nothing else.
+/// Runs `program` in a temporary machine, and removes the machine afterwards.
 fn attended(app: &App, facts: &HostFacts, machine: Detached, program: Program) -> Result<Exit> {
     let ended = machine.start(&app.host, facts).map_err(Error::from).and_then(|()| {
         if !app.wait(super::start::wait(app, &machine)).map_err(Error::without_hint)? {
@@ -310,7 +316,7 @@ fn attended(app: &App, facts: &HostFacts, machine: Detached, program: Program) -
         exec::to_end(app, &machine.agent()?, &request)
     });
     let has_panicked = ended.is_err() && machine.has_panicked();
-    // Cleanly: it may write to files that stay.
+    // Shut down cleanly, because the machine may write to persistent disks.
     let stopped = machine.stop(has_panicked);
     let name = machine.name().clone();
     machine.remove(true)?;
@@ -322,13 +328,13 @@ fn attended(app: &App, facts: &HostFacts, machine: Detached, program: Program) -
     ended
 }
 
-/// A machine's name from that of its file.
+/// Derives a machine name from a file name.
 fn named_after(file: &Path) -> Option<NodeName> {
     NodeName::new(file.file_stem()?.to_str()?.to_lowercase()).ok()
 }
 
 impl Start {
-    /// Everything that was asked for, and what its paths are relative to.
+    /// Merges the machine file and the command-line options. Also returns the base directory for relative paths.
     fn file(self, app: &App) -> Result<(MachineFile, PathBuf)> {
         let mut base = app.context.directory.clone();
         let mut file = MachineFile::default();
@@ -342,7 +348,7 @@ impl Start {
                 home.machine(&mut file);
             }
         }
-        // What was typed is relative to where it was typed.
+        // Paths on the command line are relative to the current directory, not to the machine file.
         let here = |path: &Path| app.context.absolute(path);
         if let Some(what) = self.what {
             (file.image, file.container, file.kernel) = (None, None, None);
@@ -356,8 +362,8 @@ impl Start {
                 file.kernel = Some(here(what.as_ref()));
             } else {
                 return Err(Error::bad_input_hint(
-                    format!("there is neither an image nor a container image or kernel {what}"),
-                    "`stead image ls` lists the images; the others are paths of files",
+                    format!("image or file {what} not found"),
+                    "list the images with `stead image ls`, or pass the path of a container image or kernel",
                 ));
             }
         }
@@ -409,7 +415,7 @@ impl Start {
                 return Err(Error::bad_input(format!("{} is a named pipe, not a file", path.display())));
             }
         }
-        // Errors in the file itself are reported later, and matter more.
+        // Skip this for an invalid file, whose error is reported later and is more important.
         for unused in file.unused_keys(self.detach).into_iter().filter(|_| file.check().is_ok()) {
             match flags.iter().find(|(key, _, is_given)| *is_given && *key == unused.key) {
                 Some((_, flag, _)) => {
@@ -422,7 +428,7 @@ impl Start {
     }
 }
 
-/// The archive of a container image that is in the store.
+/// Returns the archive of the container image `what`, if the store has one by that name.
 fn archive(app: &App, what: &str) -> Option<OciBase> {
     let store = app.host.store().ok()?;
     let (_, manifest) = store.manifest(&what.parse().ok()?).ok()?;
@@ -430,19 +436,18 @@ fn archive(app: &App, what: &str) -> Option<OciBase> {
     Some(OciBase { path: path.display().to_string(), reference: None })
 }
 
-/// Whether the store has an image of this name.
 fn is_image(app: &App, what: &str) -> bool {
     let Ok(name) = what.parse::<ImageName>() else { return false };
     app.host.store().is_ok_and(|store| store.manifest(&name).is_ok())
 }
 
-/// Where the serial console of a machine in the foreground is.
+/// Where the serial console of a foreground machine is connected.
 enum Console {
-    /// Here.
+    /// To this process's standard streams.
     Here,
-    /// Its text is added to this file.
+    /// Output is appended to a file.
     File(PathBuf),
-    /// Behind a socket.
+    /// To a Unix socket.
     Socket(Served),
 }
 
@@ -459,7 +464,7 @@ impl Console {
     }
 }
 
-/// Runs it to its end.
+/// Runs the machine in the foreground until it exits.
 fn run(app: &App, machine: &Alone, console: &Console) -> Result<(), MachineError> {
     let name = &machine.spec.vm.name;
     let failed = |source| MachineError::Start { name: name.clone(), source };
@@ -474,17 +479,17 @@ fn run(app: &App, machine: &Alone, console: &Console) -> Result<(), MachineError
     let is_typed = app.context.terminals.stdin && matches!(console, Console::Here);
     match console {
         Console::Here if is_typed => {
-            app.output.note(format_args!("stead: machine {name} starts; Ctrl-] stops it"));
+            app.output.note(format_args!("stead: starting machine {name}; press Ctrl-] to stop it"));
         }
         Console::File(path) if app.context.terminals.stdin => {
             app.output.note(format_args!(
-                "stead: machine {name} starts, with its console in {}; Ctrl-C stops it",
+                "stead: starting machine {name}, logging its console to {}; press Ctrl-C to stop it",
                 path.display()
             ));
         }
         Console::Socket(served) if app.context.terminals.stdin => {
             app.output.note(format_args!(
-                "stead: machine {name} starts, with its console at {}; Ctrl-C stops it",
+                "stead: starting machine {name}, serving its console at {}; press Ctrl-C to stop it",
                 served.path().display()
             ));
         }
@@ -496,7 +501,7 @@ fn run(app: &App, machine: &Alone, console: &Console) -> Result<(), MachineError
         Console::Socket(served) => served.speak(terminal.keyboard().map_err(failed)?).map_err(failed)?,
         Console::Here => {
             let keyboard = terminal.keyboard().map_err(failed)?;
-            // It ends with the process: a read of standard input may never end.
+            // The thread is never joined, because a read from stdin can block forever.
             thread::Builder::new()
                 .name("keyboard".to_owned())
                 .spawn(move || speak(keyboard, is_typed))
@@ -509,7 +514,7 @@ fn run(app: &App, machine: &Alone, console: &Console) -> Result<(), MachineError
     ended
 }
 
-/// Standard output. A machine whose console nobody can see any more is stopped.
+/// Standard output, wrapped to stop the machine if a write fails.
 struct Screen(Stream);
 
 impl Screen {
@@ -529,7 +534,7 @@ impl Write for Screen {
     }
 }
 
-/// Passes on what is typed.
+/// Copies stdin to the console. On a terminal, Ctrl-] stops the machine.
 fn speak(mut keyboard: impl Write, is_typed: bool) {
     let mut buffer = [0; 4096];
     while let Ok(n @ 1..) = io::stdin().read(&mut buffer) {

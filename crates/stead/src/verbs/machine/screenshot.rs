@@ -9,12 +9,12 @@ use std::{fs, path::PathBuf};
 use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
 
-/// Write what the screen of a machine shows to a PNG file. The machine needs one: `stead machine run --screen`.
+/// Save a machine's screen as a PNG file. The machine must be created with `--screen`.
 #[derive(Debug, Args)]
 pub struct Screenshot {
-    /// The machine.
+    /// Name of the machine.
     name: NodeName,
-    /// The file [default: NAME.png]
+    /// Output file [default: NAME.png]
     #[arg(value_hint = ValueHint::FilePath)]
     file: Option<PathBuf>,
 }

@@ -15,18 +15,17 @@ use stead_cluster::{alone::detached::Detached, files};
 use stead_model::NodeName;
 use stead_os::Program;
 
-/// The port of an ssh server.
 const SSH: u16 = 22;
 
-/// Print an ssh configuration that leads to a machine.
+/// Print an ssh configuration for a machine.
 ///
-/// ssh, scp, rsync and editors reach it by its name then, without a published port, a password or a key of yours: the machine's
-/// agent starts a server for each connection. Its image needs the package openssh-server.
+/// With it, ssh, scp, rsync and editors can connect by the machine's name. No published port, password or personal key
+/// is needed, because the agent starts an SSH server for each connection. The image must include openssh-server.
 ///
 /// Example: stead machine ssh-config web >> ~/.ssh/config; ssh web
 #[derive(Debug, Args)]
 pub struct SshConfig {
-    /// The machine.
+    /// Name of the machine.
     name: NodeName,
 }
 
@@ -37,7 +36,7 @@ impl Run for SshConfig {
         let mut text = format!("Host {}\n    User root\n", self.name);
         let published = summary.publish.iter().find(|port| port.port == SSH && !port.udp);
         match (machine.agent(), published) {
-            // Somebody has set up a server in it.
+            // A published port 22 means that the user runs their own SSH server.
             (_, Some(port)) => {
                 let _ = writeln!(text, "    HostName {}\n    Port {}", port.listen.ip(), port.listen.port());
             }
@@ -48,7 +47,7 @@ impl Run for SshConfig {
                     check_ssh_path(path)?;
                 }
                 let ([exe, state_dir], key) = (words.map(for_shell), ssh_word(&key));
-                // The way there is the agent's, which both ends prove themselves for; a host key would say nothing more.
+                // Host key checking adds nothing here, because the agent connection uses mutual TLS.
                 let _ = writeln!(
                     text,
                     "    ProxyCommand {exe} --state-dir {state_dir} machine ssh-server {}\n    IdentityFile {key}\n    IdentitiesOnly yes\n    StrictHostKeyChecking no\n    UserKnownHostsFile /dev/null\n    LogLevel ERROR",
@@ -62,24 +61,24 @@ impl Run for SshConfig {
     }
 }
 
-/// A word of a command that ssh gives to a shell.
+/// Quotes a path for a `ProxyCommand`, which ssh passes to a shell.
 fn for_shell(path: &Path) -> String {
     format!("'{}'", path.display().to_string().replace('%', "%%").replace('\'', r"'\''"))
 }
 
-/// The key for connections to a machine, made when missing.
+/// Returns the machine's SSH client key, generating it if needed.
 pub fn key(machine: &Detached) -> Result<PathBuf> {
     let dir = machine.dir().join("ssh");
     let key = dir.join("key");
     if !key.with_extension("pub").exists() {
         files::private_dir(&dir)?;
-        // One of which the other half is missing.
+        // Remove a private key whose public key is missing.
         let _ = fs::remove_file(&key);
         Program::new("ssh-keygen")
             .args(["-q", "-t", "ed25519", "-N", "", "-C", "stead", "-f"])
             .arg(&key)
             .run()
-            .map_err(|e| Error::failed(format!("cannot make a key: {}", stead_os::chain(&e))))?;
+            .map_err(|e| Error::failed(format!("cannot generate an SSH key: {}", stead_os::chain(&e))))?;
     }
     Ok(key)
 }

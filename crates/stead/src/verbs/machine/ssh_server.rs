@@ -1,4 +1,4 @@
-//! `stead machine ssh-server`, which ssh runs for a connection to a machine.
+//! `stead machine ssh-server`: the `ProxyCommand` that `ssh-config` prints.
 
 use super::ssh_config::key;
 use crate::{
@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, fs};
 use stead_cluster::alone::detached::Detached;
 use stead_model::{NodeName, agent::ExecRequest};
 
-/// Serves one connection on its standard streams. Its files are in memory: another boot makes them again.
+/// Runs sshd for one connection on stdin and stdout. Its keys are in /run and are regenerated after each boot.
 const SERVER: &str = r#"
 set -e
 umask 077
@@ -26,11 +26,11 @@ exec "$(command -v sshd)" -i -o HostKey="$dir/host" -o AuthorizedKeysFile="$dir/
   -o PermitRootLogin=prohibit-password -o PasswordAuthentication=no -o UsePAM=no -o StrictModes=no
 "#;
 
-/// Serve one ssh connection to a machine on the standard streams (run by ssh).
+/// Serve one SSH connection to a machine on stdin and stdout (used by ssh).
 #[derive(Debug, Args)]
 #[command(hide = true)]
 pub struct SshServer {
-    /// The machine.
+    /// Name of the machine.
     name: NodeName,
 }
 
@@ -38,7 +38,7 @@ impl Run for SshServer {
     fn run(self, app: &App) -> Result<Exit> {
         let machine = Detached::find(&app.host, &self.name)?;
         let public = key(&machine)?.with_extension("pub");
-        let key = fs::read_to_string(&public).context("cannot read the machine's key")?;
+        let key = fs::read_to_string(&public).context("cannot read the machine's SSH key")?;
         let request = ExecRequest {
             command: ["/bin/sh", "-c", SERVER].map(str::to_owned).to_vec(),
             environment: BTreeMap::from([("STEAD_KEY".to_owned(), key.trim().to_owned())]),

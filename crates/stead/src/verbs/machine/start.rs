@@ -1,4 +1,4 @@
-//! `stead machine start`, and what it shares with `run -d`: waiting for a machine.
+//! `stead machine start`, and the wait for readiness that other subcommands share.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -10,10 +10,10 @@ use stead_cluster::alone::detached::Detached;
 use stead_machine::backend;
 use stead_model::NodeName;
 
-/// Start machines again, with their disks and the changes of their images.
+/// Start stopped machines, or resume suspended ones.
 #[derive(Debug, Args)]
 pub struct Start {
-    /// The machines.
+    /// Names of the machines.
     #[arg(required = true)]
     names: Vec<NodeName>,
 }
@@ -28,7 +28,7 @@ impl Run for Start {
         }
         for machine in &machines {
             if !app.wait(wait(app, machine))? {
-                return Err(Error::interrupted("interrupted: the machines that were started run on"));
+                return Err(Error::interrupted("interrupted; the started machines are still running"));
             }
             app.output.print(format!("{}\n", machine.name()))?;
         }
@@ -36,7 +36,7 @@ impl Run for Start {
     }
 }
 
-/// Waits until a machine is up, and shows how far it is. The answer is no when the user ends the waiting.
+/// Waits until a machine is ready, showing progress. Returns `false` if the user interrupts the wait.
 pub async fn wait(app: &App, machine: &Detached) -> Result<bool> {
     let (events, display) = progress::start(app);
     let result = tokio::select! {

@@ -22,34 +22,34 @@ use stead_machine::{
 };
 use stead_model::{Bytes, NodeName};
 
-/// For how long processors are watched.
+/// The period over which CPU usage is measured.
 const WATCH: Duration = Duration::from_millis(500);
-/// The kernel counts processor time in hundredths of a second, whatever its own clock (`USER_HZ`, proc_pid_stat(5)).
+/// CPU times in /proc are in `USER_HZ` ticks, which is always 100 (proc_pid_stat(5)).
 const TICKS_PER_S: f64 = 100.0;
-/// `st_blocks` counts these, bytes (stat(2)).
+/// The unit of `st_blocks`, in bytes (stat(2)).
 const BLOCK: u64 = 512;
 
-/// Show what running machines take of this host: processors, memory, disk.
+/// Show the CPU, memory and disk usage of running machines.
 #[derive(Debug, Args)]
 pub struct Stats {
-    /// The machines [default: all]
+    /// Names of the machines [default: all]
     names: Vec<NodeName>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// What one machine takes.
+/// The host resources that one machine uses.
 #[derive(Serialize)]
 struct Use {
     name: NodeName,
-    /// Of one processor, in per cent.
+    /// 100 means one full CPU.
     cpu_percent: f64,
-    /// Resident memory of the process that runs it.
+    /// Resident memory of the machine's process.
     memory: Bytes,
-    /// What its own directory takes, which has the changes of its image.
+    /// Space used by the machine's state directory, including its root disk.
     disk: Bytes,
-    /// What its devices have moved since it booted, where that is counted.
+    /// Disk and network traffic since boot, if the backend reports it.
     #[serde(skip_serializing_if = "Option::is_none")]
     traffic: Option<Traffic>,
 }
@@ -121,10 +121,10 @@ impl Run for Stats {
     }
 }
 
-/// Processor time that a process has used so far; `None` when it has ended.
+/// Returns the CPU time of a process in ticks, or `None` if it has exited.
 fn ticks(pid: i32) -> Option<f64> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is its name in parentheses, which may hold anything.
+    // Split after the command name, which may contain spaces and parentheses.
     let mut fields = text.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);
     let mut next = || fields.next()?.parse::<f64>().ok();
     Some(next()? + next()?)

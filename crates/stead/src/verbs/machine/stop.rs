@@ -9,13 +9,13 @@ use std::{panic::resume_unwind, thread};
 use stead_cluster::{ClusterError, alone::detached::Detached};
 use stead_model::NodeName;
 
-/// Stop machines cleanly; after the time that they were given for it, by force. They can be started again.
+/// Shut down machines cleanly, and kill them if their grace period expires.
 #[derive(Debug, Args)]
 pub struct Stop {
-    /// The machines.
+    /// Names of the machines.
     #[arg(required = true)]
     names: Vec<NodeName>,
-    /// At once, as if their power were cut.
+    /// Kill immediately, as if the power were cut.
     #[arg(long)]
     kill: bool,
 }
@@ -31,7 +31,7 @@ impl Run for Stop {
     }
 }
 
-/// Does something to several machines at once, and reports every error.
+/// Applies `action` to the machines in parallel, and reports all errors.
 pub fn each(
     app: &App,
     names: &[NodeName],

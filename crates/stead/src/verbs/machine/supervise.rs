@@ -1,4 +1,4 @@
-//! `stead machine supervise`, which `up` starts in the background: the supervisor of one node's machine.
+//! `stead machine supervise`: the background process that supervises one machine.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -9,16 +9,16 @@ use clap::Args;
 use std::path::PathBuf;
 use stead_machine::supervise;
 
-/// Supervise the machine of a node until it ends (started by `up`).
+/// Supervise a machine until it exits (internal).
 #[derive(Debug, Args)]
 #[command(hide = true)]
 pub struct Supervise {
-    /// Its spec.
+    /// Path of the machine spec.
     file: PathBuf,
-    /// The machine belongs to no cluster.
+    /// The machine is standalone, not a cluster node.
     #[arg(long)]
     alone: bool,
-    /// It ends with the command that started it.
+    /// Stop the machine when the command that started it exits.
     #[arg(long)]
     tied: bool,
 }

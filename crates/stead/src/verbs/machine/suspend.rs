@@ -8,10 +8,10 @@ use clap::Args;
 use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
 
-/// Write down where machines are, and end them: `start` goes on from there.
+/// Save the state of machines and stop them; `start` resumes them.
 #[derive(Debug, Args)]
 pub struct Suspend {
-    /// The machines.
+    /// Names of the machines.
     #[arg(required = true)]
     names: Vec<NodeName>,
 }

@@ -9,15 +9,15 @@ use std::path::PathBuf;
 use stead_model::ClusterName;
 use stead_pod::{authority, kubernetes};
 
-/// Make the authority by which the pods of a cluster know each other, unless there is one.
+/// Create the certificate authority (CA) for a cluster of pods, if it does not exist.
 ///
-/// It is a certificate and its key, `tls.crt` and `tls.key`. All pods of the cluster get this folder, and nobody else.
+/// The CA consists of `tls.crt` and `tls.key`. Mount it into every pod of the cluster, and keep it private otherwise.
 #[derive(Debug, Args)]
 pub struct Authority {
-    /// Its folder.
+    /// Directory to store the CA in.
     #[arg(value_hint = ValueHint::DirPath, required_unless_present = "secret")]
     folder: Option<PathBuf>,
-    /// Instead of a folder, a Secret in the namespace of this pod of Kubernetes.
+    /// Store the CA in this Secret in the current pod's Kubernetes namespace, instead of a directory.
     #[arg(long, value_name = "NAME", conflicts_with = "folder")]
     secret: Option<String>,
     /// Name of the cluster.
@@ -40,7 +40,7 @@ impl Run for Authority {
                 (format!("Secret {secret}"), is_new)
             }
         };
-        app.output.note(format_args!("{place}: {}", if is_new { "made" } else { "is there already" }));
+        app.output.note(format_args!("{place}: {}", if is_new { "created" } else { "already exists" }));
         Ok(Exit::SUCCESS)
     }
 }

@@ -8,9 +8,11 @@ use crate::{
 use clap::Args;
 use stead_machine::console;
 
-/// Show the console of the node of this pod (what its kernel and init print), without the pod's own lines.
+/// Show the kernel and init output of this pod's node, without the pod's own log lines.
 ///
-/// It can be read when the node does not answer. Example: kubectl exec stead-0 -- stead pod console --follow
+/// Works even if the node is not responding.
+///
+/// Example: kubectl exec stead-0 -- stead pod console --follow
 #[derive(Debug, Args)]
 pub struct Console {
     #[command(flatten)]

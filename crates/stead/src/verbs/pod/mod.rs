@@ -1,4 +1,4 @@
-//! `stead pod`: a file each verb.
+//! `stead pod`: one module per subcommand.
 
 mod authority;
 mod console;
@@ -15,10 +15,10 @@ use clap::Args;
 use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
 
-/// An engine in a pod: a member of an Incus or LXD cluster in a container.
+/// Run an Incus or LXD cluster member in a container.
 ///
-/// `run` is the program of the image that `stead image build images/pod.yaml` makes. Inside of such a pod the other
-/// verbs work, too: `kubectl exec stead-0 -- stead pod shell incus list`.
+/// `run` is the entrypoint of the image built by `stead image build images/pod.yaml`. The other subcommands are used
+/// inside such a pod, for example `kubectl exec stead-0 -- stead pod shell incus list`.
 #[derive(Debug, Args)]
 pub struct Pod {
     #[command(subcommand)]
@@ -34,14 +34,14 @@ verb_list! {
     Authority(authority::Authority),
 }
 
-/// The node of the pod that this runs in: it has the pod's name.
+/// Finds the current pod's node, which is named after the host name.
 fn node(app: &App) -> Result<Detached> {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let found = NodeName::new(&name).ok().and_then(|name| Detached::find(&app.host, &name).ok());
     found.ok_or_else(|| {
         Error::bad_input_hint(
-            format!("there is no node of the name {name} here"),
-            "this verb is for pods: `kubectl exec -it stead-0 -- stead pod …`".to_owned(),
+            format!("node {name} not found"),
+            "run this command inside a Stead pod: `kubectl exec -it stead-0 -- stead pod …`".to_owned(),
         )
     })
 }

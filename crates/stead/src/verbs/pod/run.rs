@@ -15,21 +15,22 @@ use std::{
 use stead_model::{PodFile, pod::POD_FILE};
 use stead_pod::{Pod, init, plan::Plan};
 
-/// Run a member of an Incus or LXD cluster in this pod, until SIGTERM.
+/// Run an Incus or LXD cluster member in this pod until SIGTERM.
 ///
-/// What is not in its file is chosen: `stead schema pod` lists the keys. The node's console is printed. Port 8443 of the
-/// pod is the engine's, and port 8080 tells its health: /startupz, /livez, /readyz, /quorumz and /metrics.
+/// Settings missing from the pod file are chosen automatically; `stead schema pod` lists the keys. The node's console
+/// is printed to standard output. The engine listens on port 8443. Port 8080 serves /startupz, /livez, /readyz,
+/// /quorumz and /metrics.
 #[derive(Debug, Args)]
 pub struct Start {
-    /// The pod file [default: /etc/stead/pod.yaml, if it is there].
+    /// The pod file [default: /etc/stead/pod.yaml, if it exists].
     #[arg(value_hint = ValueHint::FilePath)]
     file: Option<PathBuf>,
-    /// Only print what the pod would be, with all keys of its file, as JSON.
+    /// Print the plan and the complete pod file as JSON, without starting anything.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// A pod as it would be.
+/// The output of `--dry-run`.
 #[derive(Serialize)]
 struct Shown<'a> {
     #[serde(flatten)]

@@ -7,12 +7,12 @@ use crate::{
 };
 use clap::Args;
 
-/// Open a shell on the node of this pod, or run a command there.
+/// Open a shell or run a command on this pod's node.
 ///
 /// Example: kubectl exec -it stead-0 -- stead pod shell
 #[derive(Debug, Args)]
 pub struct Shell {
-    /// A command and its arguments, instead of a shell.
+    /// A command to run instead of a shell.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }

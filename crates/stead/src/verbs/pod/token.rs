@@ -7,12 +7,12 @@ use crate::{
 };
 use clap::Args;
 
-/// Print a token by which a client of the engine introduces itself, once.
+/// Print a one-time trust token for a new client of the engine.
 ///
 /// Example: incus remote add pods https://ADDRESS:8443 --token "$(kubectl exec stead-0 -- stead pod token me)"
 #[derive(Debug, Args)]
 pub struct Token {
-    /// What the engine calls the client.
+    /// The name to register the client under.
     client: String,
 }
 
@@ -28,7 +28,7 @@ impl Run for Token {
         let printed = String::from_utf8_lossy(&printed);
         let token = printed.lines().last().unwrap_or_default().trim();
         if token.is_empty() {
-            return Err(Error::failed(format!("the engine gives no token for {name}")));
+            return Err(Error::failed(format!("the engine returned no token for {name}")));
         }
         app.output.print(format!("{token}\n"))?;
         Ok(Exit::SUCCESS)

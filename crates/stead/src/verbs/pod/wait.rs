@@ -9,17 +9,16 @@ use std::time::Duration;
 use stead_model::agent::EngineState;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Pause between two looks.
 const LOOK: Duration = Duration::from_secs(1);
-/// A machine that boots may take a connection and forget it.
+/// A booting machine may accept a connection and never respond.
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// Wait until the member of this pod is online.
+/// Wait until this pod's cluster member is online.
 ///
 /// Example: podman exec stead-0 stead pod wait
 #[derive(Debug, Args)]
 pub struct Wait {
-    /// Seconds after which it fails.
+    /// Fail after this many seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 1200)]
     timeout: u32,
 }
@@ -47,13 +46,13 @@ impl Run for Wait {
     }
 }
 
-/// The error says why it is not.
+/// Returns the reason as an error if the member is not online.
 async fn is_online(app: &App) -> std::result::Result<(), String> {
     let agent = super::node(app).ok().and_then(|node| node.agent().ok());
-    let agent = agent.ok_or("no node of this host's name runs here")?;
+    let agent = agent.ok_or("this pod's node is not running")?;
     match timeout(ANSWER, agent.engine()).await {
         Ok(Ok(engine)) if engine.state == EngineState::Online => Ok(()),
         Ok(Ok(engine)) => Err(stead_pod::health::about(&engine)),
-        _ => Err("the node does not answer yet".to_owned()),
+        _ => Err("the node is not responding yet".to_owned()),
     }
 }

@@ -10,22 +10,23 @@ use clap::{Args, ValueHint};
 use std::path::PathBuf;
 use stead_switch::{control, switch::Direction};
 
-/// Make a machine's link bad, or good again, while the switch runs.
+/// Inject or clear faults on a machine's link while the switch is running.
 ///
-/// What is not named stays as it is; 0 ends a single fault, --clear all of them. Without --to and --from both directions
-/// change, so that a delay of 20ms adds 40ms to a round trip. Frames keep their order, except by --jitter and --reorder.
+/// Faults that you omit are unchanged. Set a fault to 0 to remove it, or use --clear to remove all. Without --to or
+/// --from, both directions change, so a delay of 20ms adds 40ms to a round trip. Only --jitter and --reorder change the
+/// order of frames.
 #[derive(Debug, Args)]
 #[command(override_usage = "stead switch fault <SOCKET> <PORT> [--to|--from] <FAULTS>")]
 pub struct Fault {
-    /// The socket of the switch.
+    /// Path of the switch's socket.
     #[arg(value_hint = ValueHint::AnyPath)]
     socket: PathBuf,
-    /// The port's number, or the name of its machine.
+    /// A port number or machine name.
     port: String,
-    /// Only what goes to the machine.
+    /// Apply only to traffic to the machine.
     #[arg(long)]
     to: bool,
-    /// Only what comes from the machine.
+    /// Apply only to traffic from the machine.
     #[arg(long)]
     from: bool,
     #[command(flatten)]

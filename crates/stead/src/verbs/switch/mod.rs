@@ -1,4 +1,4 @@
-//! `stead switch`: a file each verb.
+//! `stead switch`: one module per subcommand.
 
 mod fault;
 mod run;
@@ -11,10 +11,10 @@ use crate::{
 use clap::Args;
 use stead_switch::{control::PortStatus, fault::Faults};
 
-/// A network between machines without root: an Ethernet switch that they plug into by a socket.
+/// Connect machines with a rootless Ethernet switch.
 ///
-/// Start it, then machines: `stead machine run IMAGE --nic switch:SOCKET`. It has no addresses and no way out; give the
-/// machines fixed addresses, or one of them a second interface.
+/// Start the switch, then attach machines with `stead machine run IMAGE --nic switch:SOCKET`. The switch provides no
+/// DHCP or internet access, so give the machines static addresses, or give one of them a second NIC.
 #[derive(Debug, Args)]
 pub struct Switch {
     #[command(subcommand)]
@@ -33,14 +33,14 @@ impl Run for Switch {
     }
 }
 
-/// What is wrong with a port's link: `delay 20ms`, or by direction if they differ.
+/// Describes a port's faults, such as `delay 20ms`, per direction if they differ.
 fn faults(port: &PortStatus) -> String {
     let (from, to) = (port.from.faults, port.to.faults);
     let is_good = |faults| faults == Faults::default();
     match (is_good(from), is_good(to)) {
         _ if from == to => from.to_string(),
-        (true, _) => format!("to it: {to}"),
-        (_, true) => format!("from it: {from}"),
-        _ => format!("from it: {from}; to it: {to}"),
+        (true, _) => format!("to machine: {to}"),
+        (_, true) => format!("from machine: {from}"),
+        _ => format!("from machine: {from}; to machine: {to}"),
     }
 }

@@ -10,10 +10,10 @@ use std::path::PathBuf;
 use stead_switch::{Options, Server, server::MAX_SIZE};
 use tokio::task::{spawn_blocking, yield_now};
 
-/// Run a switch, without root, until Ctrl-C or SIGTERM.
+/// Run a switch until Ctrl-C or SIGTERM. Does not need root.
 ///
-/// The socket is made, for this user only, and removed at the end. The switch says who comes and
-/// goes. A machine that starts again gets the port that it had, with its faults.
+/// The socket is accessible only to the current user and is removed on exit. Connections and
+/// disconnections are logged. A machine that reconnects gets its previous port and faults.
 ///
 /// Examples:
 ///   stead switch run /tmp/lan &
@@ -23,29 +23,29 @@ use tokio::task::{spawn_blocking, yield_now};
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct Start {
-    /// Where machines connect: a path that does not exist yet.
+    /// Path of the socket to create for machines.
     #[arg(value_hint = ValueHint::AnyPath)]
     socket: PathBuf,
     /// Number of ports.
     #[arg(long, value_name = "PORTS", default_value_t = 32, value_parser = size)]
     size: usize,
-    /// What random faults follow from: the same seed loses the same frames [default: a random one, which `status` shows].
+    /// Seed for random faults; the same seed drops the same frames [default: random, shown by `status`].
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
 }
 
 fn size(text: &str) -> Result<usize, String> {
-    let size: usize = text.parse().map_err(|_| "not a whole number".to_owned())?;
+    let size: usize = text.parse().map_err(|_| "not an integer".to_owned())?;
     if (2..=MAX_SIZE).contains(&size) { Ok(size) } else { Err(format!("{size} is not in 2..={MAX_SIZE}")) }
 }
 
 impl Run for Start {
     fn run(self, app: &App) -> Result<Exit> {
-        // A machine whose memory it uses takes up to eleven.
+        // Each vhost-user port uses up to eleven file descriptors.
         stead_os::origin::allow_files();
         app.wait(async {
             let signal = tokio::spawn(interrupted());
-            // Signals are watched from here on, before there is anything that has to be removed.
+            // Let the signal handler install before creating files that need cleanup.
             yield_now().await;
             let server = Server::bind(
                 &app.context.absolute(&self.socket),
@@ -53,7 +53,7 @@ impl Run for Start {
             )?;
             let socket = server.socket().display();
             app.output
-                .note(format_args!("stead: the switch runs; machines connect by --nic switch:{socket}"));
+                .note(format_args!("stead: switch is running; connect machines with --nic switch:{socket}"));
             let (stopper, output) = (server.stopper(), app.output.clone());
             let mut ended = spawn_blocking(move || server.run(|event| output.note(event)));
             let ended = tokio::select! {
@@ -63,7 +63,7 @@ impl Run for Start {
                     ended.await
                 }
             };
-            ended.map_err(std::io::Error::from).context("the switch has ended")??;
+            ended.map_err(std::io::Error::from).context("the switch stopped unexpectedly")??;
             Ok(Exit::SUCCESS)
         })
     }

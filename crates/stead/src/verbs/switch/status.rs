@@ -10,12 +10,13 @@ use clap::{Args, ValueHint};
 use std::path::PathBuf;
 use stead_switch::control::{self, DirectionStatus, PortStatus};
 
-/// Show a switch: its ports, their machines, traffic and faults, and the addresses behind them.
+/// Show a switch's ports, traffic, faults and learned MAC addresses.
 ///
-/// LOST are frames that faults have taken. DROPPED are those for a machine that does not read fast enough.
+/// LOST counts frames discarded by injected faults. DROPPED counts frames discarded because a machine did not read fast
+/// enough.
 #[derive(Debug, Args)]
 pub struct Status {
-    /// The socket of the switch.
+    /// Path of the switch's socket.
     #[arg(value_hint = ValueHint::AnyPath)]
     socket: PathBuf,
     /// Print JSON.
@@ -31,7 +32,7 @@ impl Run for Status {
             return Ok(Exit::SUCCESS);
         }
         let rows: Vec<Vec<String>> = status.ports.iter().map(row).collect();
-        let header = ["PORT", "MACHINE", "PROCESS", "FROM IT", "TO IT", "LOST", "DROPPED", "FAULTS"];
+        let header = ["PORT", "MACHINE", "PROCESS", "SENT", "RECEIVED", "LOST", "DROPPED", "FAULTS"];
         let mut text = table(&header, &rows);
         if !status.addresses.is_empty() {
             let rows = status.addresses.iter().map(|learnt| {

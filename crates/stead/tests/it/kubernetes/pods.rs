@@ -1,5 +1,5 @@
-//! The chart of pods on a real Kubernetes: a cluster of Incus whose members are pods, in privileged ones on the kernel of their node,
-//! and in emulated machines, without KVM or any right.
+//! Installs the Helm chart on a real Kubernetes cluster, with Incus members in privileged nested pods and in
+//! unprivileged emulated pods.
 
 mod faults;
 
@@ -16,13 +16,13 @@ use stead_testkit::{
 
 const CLUSTER: &str = "t-pods";
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../charts/stead");
-/// Its release, by which the pods are called.
+/// The Helm release name, which is also the prefix of the pod names.
 const RELEASE: &str = "lab";
 
-/// What outlasts a release with volumes, besides those.
+/// The objects other than volumes that remain after uninstalling a persistent release.
 const KEPT: [&str; 2] = ["configmap/lab", "secret/lab-authority"];
 
-/// Values for pods on one node.
+/// Chart values for nested pods on a single node.
 const NESTED: &str = "
 replicas: 3
 mode: nested
@@ -33,7 +33,7 @@ data: {size: 1Gi}
 storage: {size: 2Gi}
 ";
 
-/// Values for a host without KVM, where all members share two processors.
+/// Chart values for a host without KVM, where all members share two CPUs.
 const EMULATE: &str = "
 replicas: 3
 mode: emulate
@@ -48,7 +48,7 @@ struct Pods<'a> {
     kube: Kube,
     values: String,
     helm: std::path::PathBuf,
-    /// The engine's client on the nodes.
+    /// The engine's command-line client on the nodes.
     client: &'static str,
 }
 
@@ -68,7 +68,7 @@ impl Pods<'_> {
         self.kube.ok(&["rollout", "status", &set, "--timeout=25m"]);
     }
 
-    /// What a command on the node of a pod prints.
+    /// Runs a command on a pod's node.
     fn node(&self, pod: u32, command: &[&str]) -> Said {
         let pod = format!("{RELEASE}-{pod}");
         let exec = self.kube.command(&[&["exec", &pod, "--", "stead", "pod", "shell"], command].concat());
@@ -86,7 +86,7 @@ impl Pods<'_> {
         said.stdout
     }
 
-    /// The members that are online, as one of them sees it.
+    /// Returns the members that are online according to `pod`.
     fn online(&self, pod: u32) -> Vec<String> {
         let said = self.node(pod, &[self.client, "cluster", "list", "--format", "json"]);
         let members: Value = serde_json::from_str(&said.stdout).unwrap_or_default();
@@ -128,7 +128,7 @@ impl Pods<'_> {
         self.talk();
     }
 
-    /// Both instances run, and each finds the other by its name.
+    /// Waits until both instances can ping each other by name.
     fn talk(&self) {
         for (pod, from, to) in [(0, "near", "far"), (1, "far", "near")] {
             wait::within(EMULATED, &format!("{from} reaches {to}"), || {
@@ -140,7 +140,7 @@ impl Pods<'_> {
     }
 }
 
-/// A Kubernetes with the pods' image, and the chart's release in it.
+/// Starts a Kubernetes cluster and loads the pod image into it.
 fn kubernetes<'a>(w: &'a World, test: &str, name: &str, nodes: u32, values: &str) -> Option<Pods<'a>> {
     let helm = helm(test)?;
     let file = w.file(CLUSTER, &format!("name: {CLUSTER}\nimage: {IMAGE}\nnodes: {nodes}\n{DATA}\n"));
@@ -157,10 +157,10 @@ fn form(pods: &Pods<'_>, parts: &mut Parts) {
         pods.upgrade("grace=60");
         pods.has_members(3);
     });
-    parts.run("instances on two of them reach each other by name", || {
+    parts.run("instances on two members reach each other by name", || {
         pods.launch();
     });
-    parts.run("each pod is replaced in turn, and its instances are back", || {
+    parts.run("a rolling update restores each pod's instances", || {
         pods.upgrade("grace=61");
         pods.has_members(3);
         pods.talk();
@@ -168,9 +168,9 @@ fn form(pods: &Pods<'_>, parts: &mut Parts) {
 }
 
 fn end(pods: &Pods<'_>, parts: &mut Parts, kept: &[&str]) {
-    parts.run("what is uninstalled leaves only what the docs name", || {
+    parts.run("uninstalling leaves only the documented objects", || {
         pods.helm(&["uninstall", RELEASE, "--wait"]);
-        // Pods end after their set.
+        // Pods are deleted after their StatefulSet.
         let kinds = "all,configmaps,secrets,roles,rolebindings,serviceaccounts";
         wait::within(EMULATED, &format!("only {kept:?} are left"), || {
             let left = pods.kube.ok(&["get", kinds, "-o", "name"]);
@@ -186,16 +186,16 @@ fn an_incus_cluster_in_pods() {
     let Some(pods) = kubernetes(&w, TEST, "pod", 1, NESTED) else { return };
     let mut parts = Parts::new();
     form(&pods, &mut parts);
-    parts.run("a pod that is deleted comes back to the instances that had left it", || {
+    parts.run("a deleted pod gets its evacuated instances back", || {
         pods.kube.ok(&["delete", "pod", "lab-1"]);
-        // At first there is none.
+        // Retry, because the pod does not exist at first.
         let ready = ["wait", "pod/lab-1", "--for=condition=Ready", "--timeout=30s"];
         wait::within(EMULATED, "lab-1 is ready again", || pods.kube.run(&ready).code == 0);
         let at = pods.engine(0, &["list", "far", "-f", "csv", "-c", "sL"]);
         assert_eq!(at.trim(), "RUNNING,lab-1");
         pods.talk();
     });
-    parts.run("a fourth member comes, and a rollback makes it go for good", || {
+    parts.run("a fourth member joins, and a rollback removes it", || {
         pods.upgrade("grace=61,replicas=4");
         pods.has_members(4);
         pods.helm(&["rollback", RELEASE]);
@@ -216,7 +216,7 @@ fn an_incus_cluster_in_emulated_pods() {
     let Some(pods) = kubernetes(&w, TEST, "pod", 3, EMULATE) else { return };
     let mut parts = Parts::new();
     form(&pods, &mut parts);
-    parts.run("without Kubernetes' API members stay, and know each other again after it", || {
+    parts.run("members survive an outage of the Kubernetes API", || {
         let api = "p=$(pidof kube-apiserver) && kill -STOP $p && sleep 60 && kill -CONT $p";
         w.ok(&["exec", CLUSTER, "node1", "--", "sh", "-c", api]);
         pods.has_members(3);
@@ -229,7 +229,7 @@ fn an_incus_cluster_in_emulated_pods() {
         ]);
         assert_eq!(set, "0 0 0");
     });
-    parts.run("a fourth member comes, goes for good, and comes again", || {
+    parts.run("a fourth member joins, is removed, and joins again", || {
         for count in [4, 3, 4] {
             pods.upgrade(&format!("grace=61,replicas={count}"));
             pods.has_members(count);

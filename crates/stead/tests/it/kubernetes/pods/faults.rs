@@ -1,4 +1,4 @@
-//! What `make faults` does to the chart's pods, in mode `nested`.
+//! Fault injection tests for the chart's pods in `nested` mode.
 
 use super::{CHART, CLUSTER, IMAGE, KEPT, Pods, RELEASE, end, form, kubernetes};
 use crate::common::{World, said};
@@ -14,7 +14,7 @@ use stead_testkit::{
     wait::{self, EMULATED},
 };
 
-/// The node has 1 GiB and one CPU.
+/// These values give the node 1 GiB and one CPU.
 const VALUES: &str = "
 replicas: 3
 mode: nested
@@ -27,7 +27,7 @@ service: {type: LoadBalancer}
 engine: {kind: incus, preseed: {config: {user.note: mine}}, pressure: {free: 300MiB}}
 ";
 
-/// Members without volumes. The test starts them.
+/// LXD members without volumes. The test scales them up.
 const LXD: &str = "
 replicas: 0
 image: {repository: localhost/stead-pod-lxd}
@@ -39,7 +39,7 @@ engine: {kind: lxd}
 ";
 
 impl Pods<'_> {
-    /// Runs a command in a pod, outside of its node.
+    /// Runs a command in the pod's container, not on its node.
     #[track_caller]
     fn beside(&self, pod: &str, command: &[&str]) -> String {
         self.kube.ok(&[&["exec", pod, "--"], command].concat())
@@ -47,7 +47,7 @@ impl Pods<'_> {
 
     #[track_caller]
     fn says(&self, pod: &str, words: &str) {
-        wait::within(EMULATED, &format!("{pod} says {words:?}"), || {
+        wait::within(EMULATED, &format!("{pod} logs {words:?}"), || {
             self.kube.run(&["logs", pod]).stdout.contains(words)
         });
     }
@@ -60,7 +60,7 @@ impl Pods<'_> {
         });
     }
 
-    /// So many pods are ready, and the cluster has these members and no other.
+    /// Waits until exactly `count` pods are ready and the cluster has exactly that many members.
     #[track_caller]
     fn is_whole(&self, count: usize) {
         wait::within(EMULATED, &format!("{count} pods are ready"), || {
@@ -77,19 +77,19 @@ impl Pods<'_> {
         assert_eq!(all.lines().filter(|line| line.starts_with(RELEASE)).count(), count, "{all}");
     }
 
-    /// State and member of an instance, as a pod sees them.
+    /// Returns an instance's state and location according to `pod`.
     fn place(&self, pod: u32, instance: &str) -> String {
         self.node(pod, &[self.client, "list", instance, "-f", "csv", "-c", "sL"]).stdout.trim().to_owned()
     }
 
     #[track_caller]
     fn runs_elsewhere(&self, asked: u32, instance: &str, than: &str) {
-        wait::within(EMULATED, &format!("{instance} runs elsewhere than on {than}"), || {
+        wait::within(EMULATED, &format!("{instance} has moved away from {than}"), || {
             self.place(asked, instance).strip_prefix("RUNNING,").is_some_and(|member| member != than)
         });
     }
 
-    /// Prints the pods' logs, if a part has failed.
+    /// Prints the pods' logs if a part has failed.
     fn explain(&self, parts: &Parts) {
         if parts.any_failed() {
             let logs = ["logs", "-l", "app.kubernetes.io/name=stead", "--prefix", "--tail=60"];
@@ -98,7 +98,7 @@ impl Pods<'_> {
     }
 }
 
-/// A world for a test of `make faults`.
+/// Creates the test environment, or returns `None` if the test must be skipped.
 fn world(test: &str, image: &str) -> Option<World> {
     if lacks_time(test) {
         return None;
@@ -124,14 +124,14 @@ fn pods_serve_and_outlast_faults() {
     w.down(CLUSTER);
 }
 
-/// What needs no running member.
+/// Checks that need no running member.
 fn before_a_release(pods: &Pods<'_>, parts: &mut Parts) {
-    parts.run("the API server takes every example, and PodSecurity those that the docs say", || {
+    parts.run("the API server accepts every example, and PodSecurity warns only about the documented ones", || {
         pods.kube.ok(&["create", "namespace", "strict"]);
         pods.kube.ok(&["label", "namespace", "strict", "pod-security.kubernetes.io/warn=restricted"]);
         for file in fs::read_dir(format!("{CHART}/../../examples/pod/helm")).unwrap() {
             let path = file.unwrap().path();
-            // The kinds of routes are not installed.
+            // The CRDs for routes are not installed.
             let routes = ["--set-json", "ingressRoute.hosts=[]", "--set-json", "tlsRoute.hosts=[]"];
             let template = ["template", "other", CHART, "-n", "strict", "--values", path.to_str().unwrap()];
             let objects = pods.w.file("objects", &pods.helm(&[&template[..], &routes].concat()));
@@ -149,17 +149,17 @@ fn before_a_release(pods: &Pods<'_>, parts: &mut Parts) {
             assert_eq!(said.stderr.contains("PodSecurity"), has_rights, "{path:?}: {said:?}");
         }
     });
-    parts.run("the preflight names the layer that refuses", || {
+    parts.run("the preflight check names the layer that blocks each mode", || {
         let tun = json!({ "name": "tun", "mountPath": "/dev/net/tun" });
         let confined = json!({ "seccompProfile": { "type": "RuntimeDefault" } });
         let with_mount = json!({ "seccompProfile": { "type": "RuntimeDefault" }, "capabilities": { "add": ["SYS_ADMIN"] } });
         let unconfined = json!({ "seccompProfile": { "type": "Unconfined" }, "capabilities": { "add": ["SYS_ADMIN"] } });
         for (name, mode, rights, words) in [
-            ("plain", "auto", &confined, &["capability SYS_ADMIN", "seccomp refuses passt"][..]),
-            ("users", "auto", &json!({}), &["has a user namespace"]),
-            ("filter", "nested", &with_mount, &["seccomp refuses unshare or pivot_root"]),
+            ("plain", "auto", &confined, &["SYS_ADMIN capability", "seccomp blocks the user namespace"][..]),
+            ("users", "auto", &json!({}), &["runs in a user namespace"]),
+            ("filter", "nested", &with_mount, &["seccomp blocks unshare or pivot_root"]),
             ("cgroups", "nested", &unconfined, &["/sys/fs/cgroup is read-only"]),
-            ("tun", "emulate-tap", &json!({}), &["NET_ADMIN", "the device cgroup refuses /dev/net/tun"]),
+            ("tun", "emulate-tap", &json!({}), &["NET_ADMIN", "the device cgroup denies access to /dev/net/tun"]),
         ] {
             let script = format!("echo 'mode: {mode}' >/tmp/pod.yaml; stead pod run --dry-run /tmp/pod.yaml");
             let mut spec = json!({ "restartPolicy": "Never", "containers": [{
@@ -170,7 +170,7 @@ fn before_a_release(pods: &Pods<'_>, parts: &mut Parts) {
                 (spec["hostUsers"], spec["runtimeClassName"]) = (json!(false), json!("crun"));
             }
             if name == "tun" {
-                // Some runtimes allow the real one.
+                // Mount a different device, because some runtimes allow the real one.
                 spec["volumes"] = json!([{ "name": "tun", "hostPath": { "path": "/dev/loop-control" } }]);
                 spec["containers"][0]["volumeMounts"] = json!([tun]);
             }
@@ -182,9 +182,9 @@ fn before_a_release(pods: &Pods<'_>, parts: &mut Parts) {
     });
 }
 
-/// What users ask of members.
+/// Checks the features that users rely on.
 fn serve(pods: &Pods<'_>, parts: &mut Parts) {
-    parts.run("the node has its share of the pod's limits, and the user's preseed", || {
+    parts.run("the node gets its share of the pod's limits, and the user's preseed", || {
         assert_eq!(pods.engine(1, &["config", "get", "user.note"]).trim(), "mine");
         assert!(pods.beside("lab-0", &["stead", "pod", "console"]).contains("stead-node"));
         let machines: Value =
@@ -210,7 +210,7 @@ fn serve(pods: &Pods<'_>, parts: &mut Parts) {
         });
         pods.has_event("lab-1", "EngineOnline", "online");
     });
-    parts.run("the stock client gets in by a token: through a LoadBalancer, and a forwarded port", || {
+    parts.run("the stock client connects with a token, through a LoadBalancer and a forwarded port", || {
         let incus = |in_cluster: bool, home: &str, args: &[&str]| {
             let netns = format!("stead-{CLUSTER}");
             let way: &[&str] =
@@ -234,7 +234,7 @@ fn serve(pods: &Pods<'_>, parts: &mut Parts) {
                 let said = incus(in_cluster, name, args);
                 assert!(said.code == 0, "{name}: {args:?}: {said:?}");
             }
-            // Each is a connection of its own, to any member.
+            // Each command opens a new connection, which may reach any member.
             for _ in 0..4 {
                 let said = incus(
                     in_cluster,
@@ -244,21 +244,21 @@ fn serve(pods: &Pods<'_>, parts: &mut Parts) {
                 assert_eq!(said.stdout.trim(), name, "{said:?}");
             }
             assert_eq!(incus(in_cluster, name, &["delete", "--force", &format!("lab:{name}")]).code, 0);
-            assert_ne!(incus(in_cluster, &format!("{name}-thief"), &add).code, 0, "a token works twice");
+            assert_ne!(incus(in_cluster, &format!("{name}-thief"), &add).code, 0, "a token was accepted twice");
         }
     });
-    parts.run("a disk that has grown reaches the pool", || {
+    parts.run("growing a disk grows the storage pool", || {
         let total = || {
             let answer = pods.engine(2, &["query", "/1.0/storage-pools/default/resources"]);
             serde_json::from_str::<Value>(&answer).unwrap()["space"]["total"].as_u64().unwrap()
         };
         assert!(total() < 2 << 30);
-        // As a block device does: this Kubernetes cannot make volumes larger.
+        // Resize the image directly, because this cluster cannot expand volumes.
         pods.beside("lab-2", &["busybox", "truncate", "-s", "3072M", "/storage/storage.raw"]);
         wait::within(EMULATED, "the pool has 3 GiB", || total() == 3 << 30);
         pods.has_event("lab-2", "DiskGrown", "3GiB");
     });
-    parts.run("a node short of memory stops an instance that may be stopped, and that is an event", || {
+    parts.run("memory pressure stops an evictable instance and publishes an event", || {
         pods.engine(2, &["launch", "tiny", "kept", "--target", "lab-2", "-c", "user.oomSkip=true"]);
         pods.engine(2, &["launch", "tiny", "victim", "--target", "lab-2"]);
         let fill = "mount -t tmpfs -o size=720m none /mnt && head -c 700M /dev/zero >/mnt/all";
@@ -271,7 +271,7 @@ fn serve(pods: &Pods<'_>, parts: &mut Parts) {
     });
 }
 
-/// A process that ends with this value.
+/// Kills a child process on drop.
 struct Ends(std::process::Child);
 
 impl Drop for Ends {
@@ -280,16 +280,16 @@ impl Drop for Ends {
     }
 }
 
-/// Pods that go and come back.
+/// Checks pods that are deleted and recreated.
 fn replace(pods: &Pods<'_>, parts: &mut Parts) {
     let at_home = || {
         pods.is_whole(3);
         pods.talk();
         assert_eq!(["near", "far"].map(|name| pods.place(2, name)), ["RUNNING,lab-0", "RUNNING,lab-1"]);
     };
-    parts.run("instances run elsewhere while their pod is away", || {
+    parts.run("instances run on other members while their pod is down", || {
         for (pod, instance) in [("lab-0", "near"), ("lab-1", "far")] {
-            // Its successor finds no node.
+            // Keep the replacement pod from being scheduled.
             pods.kube.ok(&["cordon", "node1"]);
             pods.kube.ok(&["delete", "pod", pod]);
             pods.runs_elsewhere(2, instance, pod);
@@ -298,7 +298,7 @@ fn replace(pods: &Pods<'_>, parts: &mut Parts) {
             at_home();
         }
     });
-    parts.run("one pod may be evicted, and no second", || {
+    parts.run("the disruption budget allows only one eviction", || {
         let evict = |pod: &str| {
             let eviction =
                 json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": pod } });
@@ -312,7 +312,7 @@ fn replace(pods: &Pods<'_>, parts: &mut Parts) {
         assert!(second.stderr.contains("disruption budget"), "{second:?}");
         at_home();
     });
-    parts.run("a restart of all goes member by member", || {
+    parts.run("a rollout restart replaces one member at a time", || {
         pods.kube.ok(&["rollout", "restart", "statefulset/lab"]);
         wait::within(EMULATED * 3, "all pods are new", || {
             let set = pods.kube.json(&["get", "statefulset", RELEASE]);
@@ -323,13 +323,13 @@ fn replace(pods: &Pods<'_>, parts: &mut Parts) {
         });
         at_home();
     });
-    parts.run("a pod that is replaced by force while it runs keeps its data", || {
+    parts.run("a force-deleted pod keeps its data", || {
         pods.engine(1, &["exec", "far", "--", "sh", "-c", "echo kept >/kept; /bin/busybox sync; sleep 1"]);
         pods.kube.ok(&["delete", "pod", "lab-1", "--force", "--grace-period=0"]);
         at_home();
         assert_eq!(pods.engine(1, &["file", "pull", "far/kept", "-"]), "kept\n");
     });
-    parts.run("without Kubernetes' API for a minute members stay", || {
+    parts.run("members survive a one-minute outage of the Kubernetes API", || {
         let restarts = || {
             pods.kube.ok(&[
                 "get",
@@ -341,36 +341,36 @@ fn replace(pods: &Pods<'_>, parts: &mut Parts) {
         let before = restarts();
         let api = "p=$(pidof kube-apiserver) && kill -STOP $p && sleep 60 && kill -CONT $p";
         pods.w.ok(&["exec", CLUSTER, "node1", "--", "sh", "-c", api]);
-        wait::within(EMULATED, "the API answers", || pods.kube.run(&["get", "pods"]).code == 0);
+        wait::within(EMULATED, "the API responds", || pods.kube.run(&["get", "pods"]).code == 0);
         at_home();
         assert_eq!(restarts(), before);
     });
 }
 
-/// A fourth member.
+/// Checks adding and removing a fourth member.
 fn scale(pods: &Pods<'_>, parts: &mut Parts) {
     let authority = || pods.kube.ok(&["get", "secret", "lab-authority", "-o", "jsonpath={.data}"]);
     let before = authority();
-    parts.run("a pod whose tokens expire says so, and joins by a later one", || {
+    parts.run("a pod logs expired join tokens and retries with a new one", || {
         pods.engine(0, &["config", "set", "cluster.join_token_expiry=0S"]);
         pods.helm(&["upgrade", RELEASE, CHART, "--reuse-values", "--set", "replicas=4"]);
         pods.says("lab-3", "expired");
         pods.engine(0, &["config", "unset", "cluster.join_token_expiry"]);
         pods.is_whole(4);
     });
-    parts.run("a pod that is scaled away gives up its instance and its membership", || {
+    parts.run("scaling down moves the pod's instance and removes its member", || {
         pods.engine(0, &["launch", "tiny", "last", "--target", "lab-3"]);
         pods.helm(&["rollback", RELEASE]);
         pods.is_whole(3);
         pods.runs_elsewhere(0, "last", "lab-3");
-        pods.has_event("lab-3", "Leaves", "leaves the cluster");
+        pods.has_event("lab-3", "Leaves", "leaving the cluster");
         assert_eq!(authority(), before);
     });
 }
 
-/// Pods that are not what they were.
+/// Checks pods with a duplicate name or lost volumes.
 fn lose(pods: &Pods<'_>, parts: &mut Parts) {
-    parts.run("a second pod with a member's host name is refused", || {
+    parts.run("a second pod with a member's host name is rejected", || {
         let mut spec = pods.kube.json(&["get", "pod", "lab-1"])["spec"].take();
         for volume in spec["volumes"].as_array_mut().unwrap() {
             if volume["persistentVolumeClaim"].is_object() {
@@ -379,20 +379,20 @@ fn lose(pods: &Pods<'_>, parts: &mut Parts) {
         }
         let twin = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "twin" }, "spec": spec });
         pods.kube.ok(&["create", "-f", &pods.w.file("twin", &twin.to_string())]);
-        pods.says("twin", "whose place in the cluster is taken");
+        pods.says("twin", "belongs to another cluster member");
         pods.kube.ok(&["delete", "pod", "twin"]);
         pods.is_whole(3);
     });
-    parts.run("a first pod that has lost its volumes joins, and begins no second cluster", || {
+    parts.run("pod 0 rejoins after losing its volumes, and does not bootstrap a second cluster", || {
         pods.kube.ok(&["cordon", "node1"]);
         pods.kube.ok(&["delete", "pod", "lab-0"]);
         pods.kube.ok(&["delete", "pvc", "data-lab-0", "storage-lab-0"]);
         pods.kube.ok(&["uncordon", "node1"]);
-        pods.says("lab-0", "as one that joins");
+        pods.says("lab-0", "as a joining member");
         pods.is_whole(3);
         pods.runs_elsewhere(0, "near", "lab-0");
     });
-    parts.run("two pods are scaled away at once, and the one that stays has all instances", || {
+    parts.run("scaling down by two moves all instances to the remaining pod", || {
         pods.kube.ok(&["scale", "statefulset/lab", "--replicas=1"]);
         pods.is_whole(1);
         for instance in ["near", "far"] {
@@ -408,14 +408,14 @@ fn an_lxd_cluster_in_pods_without_volumes() {
     let Some(pods) = kubernetes(&w, TEST, "pod-lxd", 1, LXD) else { return };
     let pods = Pods { client: "lxc", ..pods };
     let mut parts = Parts::new();
-    parts.run("a cluster forms although its first pod starts last", || {
+    parts.run("a cluster forms even if pod 0 starts last", || {
         pods.upgrade("grace=60");
         let run = |start: u32| {
             let patch = json!({ "spec": { "ordinals": { "start": start }, "replicas": 3 - start } });
             pods.kube.ok(&["patch", "statefulset", RELEASE, "-p", &patch.to_string()]);
         };
         run(1);
-        wait::within(EMULATED, "the others are noted", || {
+        wait::within(EMULATED, "the other pods are recorded in the ConfigMap", || {
             pods.kube.json(&["get", "configmap", RELEASE])["data"]
                 == json!({ "lab-1": "joins", "lab-2": "joins" })
         });
@@ -423,9 +423,9 @@ fn an_lxd_cluster_in_pods_without_volumes() {
         pods.is_whole(3);
         assert!(pods.beside("lab-0", &["stead", "pod", "token", "me"]).starts_with("ey"));
     });
-    parts.run("instances on two of them reach each other by name", || pods.launch());
-    parts.run("a pod that is replaced takes the place of the member that had an instance", || {
-        pods.says("lab-1", "it is gone with the pod");
+    parts.run("instances on two members reach each other by name", || pods.launch());
+    parts.run("a recreated pod replaces its old member, which had an instance", || {
+        pods.says("lab-1", "will be lost when the pod is deleted");
         pods.kube.ok(&["delete", "pod", "lab-1"]);
         pods.is_whole(3);
         assert_eq!(pods.engine(1, &["list", "-f", "csv", "-c", "ns"]).trim(), "near,RUNNING");
