@@ -1,8 +1,8 @@
-# An Incus cluster in containers, for Docker and Podman: docs/pod.md. One member; without its name, three.
+# An Incus cluster in Docker or Podman containers; see docs/pod.md. Omit the service name to start all three members.
 #   docker compose up -d stead-0
 #   docker compose exec stead-0 stead pod wait
 #   docker compose exec stead-0 stead pod shell incus cluster list
-# The image: stead image build images/pod.yaml && stead image export pod -o pod.tar && docker load -i pod.tar
+# Build the image first: stead image build images/pod.yaml && stead image export pod -o pod.tar && docker load -i pod.tar
 name: stead
 
 x-member: &member
@@ -11,7 +11,7 @@ x-member: &member
   stop_grace_period: 90s
   cap_drop: [ALL]
   security_opt: [no-new-privileges]
-  # KVM=/dev/kvm makes members ten times faster.
+  # Set KVM=/dev/kvm to use KVM, which is about ten times faster than emulation.
   devices: ["${KVM:-/dev/null}"]
 
 services:
@@ -29,5 +29,5 @@ services:
     hostname: stead-2
     volumes: ["./examples/pod/pod.yaml:/etc/stead/pod.yaml:ro", "authority:/authority", "data-2:/data", "storage-2:/storage"]
 
-# Each member's disks, and what they know each other by: whoever starts first makes it.
+# Each member's disks, and the shared cluster CA, which the first member to start creates.
 volumes: {authority: , data-0: , storage-0: , data-1: , storage-1: , data-2: , storage-2: }

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: stead
-description: An Incus cluster whose members are pods, each in a virtual machine of its own
+description: An Incus cluster whose members are pods, each in its own virtual machine
 type: application
 version: 0.1.0
 appVersion: 0.1.0

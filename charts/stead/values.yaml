@@ -1,42 +1,42 @@
 # Number of pods. Each is a member of one Incus cluster; three survive the loss of one.
 replicas: 1
 
-# The image that `stead image build images/pod.yaml` makes.
+# The image built by `stead image build images/pod.yaml`.
 image:
   repository: localhost/stead-pod
-  # A digest may follow: 1@sha256:…
+  # May include a digest: 1@sha256:…
   tag: latest
   pullPolicy: IfNotPresent
-  # Names of Secrets for its registry.
+  # Names of image pull Secrets.
   pullSecrets: []
 
-# Name of all objects and, with a number, of the members. The release's when empty.
+# Name of all objects, and prefix of the member names. Defaults to the release name.
 fullnameOverride: ""
 
-# How the node of each pod runs: vm (needs KVM), nested (on the kernel of the pod's own node; makes the pod privileged), emulate (slow),
-# or auto, the first of them that the pod allows. vm-tap and emulate-tap have a faster LAN, without encryption: their pods are root with
-# the capability NET_ADMIN, and need /dev/net/tun.
+# How each pod runs its node: vm (needs KVM), nested (on the Kubernetes node's kernel; makes the pod privileged), emulate (slow), or
+# auto, which picks the first of these that works. vm-tap and emulate-tap have a faster but unencrypted LAN; their pods run as root with
+# NET_ADMIN and need /dev/net/tun.
 mode: auto
-# The way to /dev/kvm.
+# Access to /dev/kvm.
 kvm:
-  # Name of the resource that a device plugin offers: devices.kubevirt.io/kvm, squat.ai/kvm, smarter-devices/kvm.
+  # Resource name of a device plugin, such as devices.kubevirt.io/kvm, squat.ai/kvm or smarter-devices/kvm.
   resource: ""
-  # Number of the group that owns /dev/kvm on the nodes, unless everybody may open it there.
+  # ID of the group that owns /dev/kvm on the nodes. Not needed if the device is world-writable.
   group: null
-  # Without a plugin: makes the pod privileged, which gives it all devices of its node.
+  # Make the pod privileged instead of using a plugin. This gives it access to all of the node's devices.
   privileged: false
 
-# The way to /dev/net/tun, for modes with taps.
+# Access to /dev/net/tun, for the tap modes.
 tun:
-  # Name of the resource that a device plugin offers: squat.ai/tun, smarter-devices/net_tun. The node's own device when empty, which most
-  # runtimes allow.
+  # Resource name of a device plugin, such as squat.ai/tun or smarter-devices/net_tun. If empty, the device is mounted from the host,
+  # which most runtimes allow.
   resource: ""
 
-# CPUs of the node: a number, or a share of the pod's.
+# The node's CPUs: a number, or a percentage of the pod's.
 cpus: 100%
-# Memory of the node: an amount such as 2GiB, or a share of the pod's limit. The rest is for what runs it.
+# The node's memory: a size such as 2GiB, or a percentage of the pod's limit. The rest is left for QEMU.
 memory: 80%
-# The pod's own.
+# The pod's resource requests and limits.
 resources:
   requests:
     cpu: 500m
@@ -44,52 +44,52 @@ resources:
   limits:
     memory: 2Gi
 
-# Network of all members and instances. Cannot change later, and may not overlap with 10.0.2.0/24 or those of Kubernetes.
-# A /24 has room for 7 pods, a /18 or wider for 511.
+# Subnet of all members and instances. It cannot be changed later, and must not overlap 10.0.2.0/24 or the Kubernetes networks.
+# A /24 fits 7 pods, and a /18 or larger fits 511.
 lan: 10.212.0.0/16
-# The engine with its own settings. `kind` is that of the image: incus, or lxd for images/pod-lxd.yaml.
+# Engine settings. `kind` must match the image: incus, or lxd for images/pod-lxd.yaml.
 #   kind: incus
-#   # Counts when the cluster is made, and not later.
+#   # Applied only when the cluster is created.
 #   preseed: {config: {…}, profiles: […]}
-#   # With less than `free` available: reclaim, move if asked for, then stop the instances that have run longest, except those with
-#   # user.oomSkip. Without this key no instance is stopped for want of memory.
+#   # When available memory drops below `free`: reclaim memory, move instances if `move` is set, then stop the longest-running
+#   # instances that do not have user.oomSkip. Without this key, memory pressure never stops an instance.
 #   pressure: {free: 64MiB, move: false}
 engine: {}
-# What becomes of a pod's instances when it ends: evacuate (they move to other members), stop or none.
+# What happens to a pod's instances when it terminates: evacuate (move them to other members), stop or none.
 drain: stop
-# Seconds that a node has for a clean end.
+# Seconds allowed for the node's clean shutdown.
 grace: 60
-# Seconds that a pod has before that to give its instances to others: when it is scaled away, or `drain` is evacuate.
+# Seconds allowed before the shutdown for moving instances, on a scale-down or with `drain: evacuate`.
 drainTimeout: 600
 
-# Whether disks outlive their pods.
+# Whether to store the disks on persistent volumes.
 persistence:
   enabled: true
-  # What becomes of volumes when the set is deleted: Retain or Delete. Those of a pod that is scaled away always stay: they may have
-  # instances that it could not give away.
+  # What happens to the volumes when the StatefulSet is deleted: Retain or Delete. A scale-down always retains them, because they
+  # may hold instances that could not be moved.
   whenDeleted: Retain
-# The engine's state.
+# The volume for the engine's state.
 data:
   # In Mi, Gi or Ti.
   size: 5Gi
-  # The default class when empty.
+  # If empty, the default storage class is used.
   storageClass: ""
-  # Block is faster, and not every class has it. With Filesystem the disk is a file that takes up to 90 % of the volume.
+  # Block is faster, but not every class supports it. With Filesystem, the disk is an image that uses up to 90% of the volume.
   volumeMode: Filesystem
-# Its instances. Keys as above.
+# The volume for instances. It has the same keys as `data`.
 storage:
   size: 20Gi
   storageClass: ""
   volumeMode: Filesystem
-# Number of the group that owns block devices on the nodes: `disk`. fsGroup does not count for them.
+# ID of the `disk` group, which owns block devices on the nodes. fsGroup does not apply to block devices.
 diskGroup: 6
 
-# By its authority the pods of a cluster know each other.
+# The certificate authority that the pods use to authenticate each other.
 authority:
-  # Name of a Secret of type kubernetes.io/tls from `stead pod authority FOLDER`. When empty, one is made at the first installation.
+  # Name of a kubernetes.io/tls Secret with the files from `stead pod authority DIR`. If empty, the first installation creates one.
   existingSecret: ""
 
-# The engine's API.
+# The Service for the engine's API.
 service:
   # ClusterIP, NodePort or LoadBalancer.
   type: ClusterIP
@@ -97,35 +97,35 @@ service:
   annotations: {}
   loadBalancerClass: ""
   loadBalancerSourceRanges: []
-# The same by name, with TLS passed through, by Traefik.
+# Expose the API by host name through Traefik, with TLS passthrough.
 ingressRoute:
   hosts: []
   entryPoints: []
-# The same by the Gateway API, from 1.5 on.
+# Expose the API by host name through the Gateway API (1.5 or later).
 tlsRoute:
   hosts: []
-  # Gateways with a listener for TLS in mode Passthrough: [{name: …, sectionName: …}].
+  # Gateways that have a TLS listener in Passthrough mode: [{name: …, sectionName: …}].
   parentRefs: []
 
-# Lets only members talk to each other's agents and LANs.
+# Restrict the agent and LAN ports to members of this cluster.
 networkPolicy:
   enabled: true
-  # Who may reach the engine's API, as in a NetworkPolicy's `from`. Everybody when empty.
+  # Sources allowed to reach the engine's API, as in a NetworkPolicy's `from`. If empty, all sources are allowed.
   api: []
-# Lets Kubernetes evict one pod at a time, so that the others keep their quorum.
+# Allow only one pod to be evicted at a time, to preserve quorum.
 podDisruptionBudget:
   enabled: true
 
-# Keys of the probes; their paths are fixed.
+# Probe settings. The paths cannot be changed.
 probes:
-  # Twenty minutes for a first start.
+  # Allows twenty minutes for the first start.
   startup: {periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 240}
   liveness: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
   readiness: {periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 3}
 
-# Whether no two pods may be on one node. Otherwise they are only spread.
+# Require each pod to run on a different node. Otherwise this is only preferred.
 onePerNode: false
-# As in a pod. A constraint without a selector is for the pods of this release.
+# Standard pod scheduling fields. A constraint without a selector applies to this release's pods.
 topologySpreadConstraints:
   - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
 affinity: {}
@@ -134,15 +134,15 @@ tolerations: []
 priorityClassName: ""
 runtimeClassName: ""
 
-# Added to all objects; to the pods.
+# Extra labels for all objects, and extra labels and annotations for the pods.
 labels: {}
 podLabels: {}
 podAnnotations: {}
-# Further variables of the pods, as in a container.
+# Extra environment variables for the container.
 env: []
-# false gives the pods a user namespace, so that their user is nobody on their node. Not for mode nested.
+# Set to false to run the pods in a user namespace. Not supported in nested mode.
 hostUsers: true
-# Keys that replace those of the pods' own security contexts, which are as strict as PodSecurity `restricted` asks for.
+# Overrides for the default security contexts, which meet the PodSecurity `restricted` standard.
 podSecurityContext: {}
-# seccompProfile: {type: Unconfined} makes the network of virtual machines faster.
+# seccompProfile: {type: Unconfined} allows passt, which makes VM networking faster.
 securityContext: {}

@@ -1,13 +1,13 @@
-{{/* Name of all objects. It is the cluster's, too, which is why it is short. */}}
+{{/* Name of all objects. It is also the cluster name, which limits its length. */}}
 {{- define "stead.name" -}}
 {{- $name := .Values.fullnameOverride | default .Release.Name -}}
 {{- if not (regexMatch "^[a-z]([a-z0-9-]{0,30}[a-z0-9])?$" $name) -}}
-{{- fail (printf "%q cannot be the name of a cluster: 1 to 32 of a-z, 0-9 and '-', beginning with a letter. Set fullnameOverride" $name) -}}
+{{- fail (printf "%q cannot be the name of a cluster: use 1 to 32 characters from a-z, 0-9 and '-', starting with a letter; set fullnameOverride" $name) -}}
 {{- end -}}
 {{- $name -}}
 {{- end -}}
 
-{{/* What finds the members' pods. Never changes: the StatefulSet could not be upgraded. */}}
+{{/* Selector labels of the member pods. Never change them: a StatefulSet's selector is immutable. */}}
 {{- define "stead.selector" -}}
 app.kubernetes.io/name: stead
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -24,23 +24,23 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end -}}
 
 {{- define "stead.image" -}}
-{{- /* A tag of digits arrives as a number. */}}
+{{- /* Helm parses an all-digit tag as a number. */}}
 {{- $tag := .Values.image.tag }}
 image: {{ printf "%s:%s" .Values.image.repository (kindIs "string" $tag | ternary $tag (int64 $tag | toString)) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end -}}
 
-{{/* Names, as references to objects. */}}
+{{/* Converts a list of names to object references. */}}
 {{- define "stead.references" -}}
 [{{ range $n, $name := . }}{{ if $n }}, {{ end }}{name: {{ $name }}}{{ end }}]
 {{- end -}}
 
-{{/* The Secret with the authority. */}}
+{{/* Name of the Secret that holds the cluster CA. */}}
 {{- define "stead.authority" -}}
 {{- .Values.authority.existingSecret | default (printf "%s-authority" (include "stead.name" .)) -}}
 {{- end -}}
 
-{{/* Where a disk is, in the pod file's words. Takes name and values of a volume. */}}
+{{/* A disk entry of the pod file. Takes a volume's name, size and mode. */}}
 {{- define "stead.disk" -}}
 {{- if eq .mode "Block" -}}
 path: /dev/{{ .name }}
@@ -80,7 +80,7 @@ drain: {{ .Values.drain }}
 grace: {{ .Values.grace | int64 }}
 {{- end -}}
 
-{{/* Labels of what makes the authority: none by which a Service could take it for a member. */}}
+{{/* Labels of the hook that creates the CA. They must not match the selector of any Service. */}}
 {{- define "stead.hookLabels" -}}
 app.kubernetes.io/name: stead-authority
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -90,7 +90,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 {{- end -}}
 
-{{/* Runs before the release's objects are made or changed, and is gone afterwards. Takes the order. */}}
+{{/* Annotations of a hook that runs before an install or upgrade and is deleted afterwards. Takes the hook weight. */}}
 {{- define "stead.hook" -}}
 helm.sh/hook: pre-install,pre-upgrade
 helm.sh/hook-weight: {{ . | quote }}

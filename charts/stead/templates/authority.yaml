@@ -1,4 +1,4 @@
-{{- /* Makes the authority's Secret, which helm does not own: an upgrade could replace it. */}}
+{{- /* Creates the CA Secret in a hook. If Helm owned the Secret, an upgrade could replace it. */}}
 {{- if not .Values.authority.existingSecret }}
 {{- $name := include "stead.authority" . }}
 apiVersion: v1
@@ -47,7 +47,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- /* A mesh's sidecar would never end. */}}
+        {{- /* A service mesh sidecar would keep the Job from completing. */}}
         {{- $own := merge (include "stead.hookLabels" . | fromYaml) (dict "sidecar.istio.io/inject" "false") }}
         {{- toYaml (merge $own .Values.podLabels) | nindent 8 }}
       annotations:

@@ -8,13 +8,13 @@ data:
   pod.yaml: |
     {{- include "stead.podFile" . | nindent 4 }}
 ---
-# Pods note here that they are members. Without data, so that an upgrade leaves theirs as it is.
+# The pods record their membership here. The template has no data, so that upgrades keep their entries.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "stead.name" . }}
   {{- if and .Values.persistence.enabled (eq .Values.persistence.whenDeleted "Retain") }}
-  # It lasts as long as their volumes: else a first pod without its own would begin a second cluster.
+  # Keep it as long as the volumes, or pod 0 could bootstrap a second cluster after losing its own.
   annotations: {helm.sh/resource-policy: keep}
   {{- end }}
   labels:

@@ -36,6 +36,6 @@ spec:
       from:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-    # Says nothing secret.
+    # The health port exposes no secrets.
     - ports: [{port: health}]
 {{- end }}

@@ -13,13 +13,13 @@ metadata:
   labels:
     {{- include "stead.labels" . | nindent 4 }}
 rules:
-  # The addresses of its peers.
+  # To discover peers.
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
-  # Whether a pod that ends will come back.
+  # To detect a scale-down when the pod terminates.
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get]}
-  # Who is a member.
+  # To record membership.
   - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}], verbs: [get, patch]}
-  # What happens to a pod, for `kubectl describe`.
+  # To publish events for `kubectl describe`.
   - {apiGroups: [events.k8s.io], resources: [events], verbs: [create, patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

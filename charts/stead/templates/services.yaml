@@ -1,5 +1,5 @@
 {{- $name := include "stead.name" . }}
-# Where the pods find each other, before they are ready, too.
+# Peer discovery, including pods that are not ready yet.
 apiVersion: v1
 kind: Service
 metadata:
@@ -15,7 +15,7 @@ spec:
     - {name: agent, port: 8484, targetPort: agent}
     - {name: lan, port: 8485, targetPort: lan}
 ---
-# The engine's API, of any member that is online.
+# The engine's API, served by any ready member.
 apiVersion: v1
 kind: Service
 metadata:

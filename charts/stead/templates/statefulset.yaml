@@ -11,20 +11,20 @@
 {{- end }}
 {{- $taps := hasSuffix "-tap" .Values.mode }}
 {{- if and (hasPrefix "vm" .Values.mode) (not .Values.kvm.resource) (not .Values.kvm.privileged) }}
-{{- fail "mode vm and vm-tap need /dev/kvm: set kvm.resource to that of a device plugin, or kvm.privileged" }}
+{{- fail "modes vm and vm-tap need /dev/kvm; set kvm.resource to a device plugin's resource name, or set kvm.privileged" }}
 {{- end }}
 {{- if and (eq .Values.mode "nested") (not .Values.hostUsers) }}
-{{- fail "mode nested needs hostUsers: the kernel mounts no disk in a user namespace" }}
+{{- fail "mode nested needs hostUsers: disks cannot be mounted in a user namespace" }}
 {{- end }}
-{{- /* Each pod has 16 addresses or more of the LAN's upper half, and the last 16 are nobody's. */}}
+{{- /* Each pod gets at least 16 addresses in the LAN's upper half. The last 16 are unused. */}}
 {{- $shares := 1 }}
 {{- range until (sub 27 (splitList "/" .Values.lan | last | int) | int) }}
 {{- $shares = mul $shares 2 }}
 {{- end }}
 {{- if ge (int .Values.replicas) (int $shares) }}
-{{- fail (printf "lan: %s has room for %d pods: write a wider one" .Values.lan (sub $shares 1)) }}
+{{- fail (printf "lan: %s fits only %d pods; use a larger subnet" .Values.lan (sub $shares 1)) }}
 {{- end }}
-{{- /* A virtual machine needs no rights. */}}
+{{- /* A VM needs no privileges. */}}
 {{- $user := dict "runAsNonRoot" true "runAsUser" 1000 "runAsGroup" 1000 "fsGroup" 1000 "fsGroupChangePolicy" "OnRootMismatch" }}
 {{- with list .Values.kvm.group (ternary .Values.diskGroup nil (gt (len $devices) 0)) | compact }}
 {{- $_ := set $user "supplementalGroups" . }}
@@ -54,7 +54,7 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-peers
-  # They join by themselves, in any order.
+  # The pods can start and join in any order.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -67,7 +67,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
-        # A changed pod file restarts the pods, one after another.
+        # Changing the pod file triggers a rolling update.
         checksum/pod-file: {{ include "stead.podFile" . | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
@@ -77,9 +77,9 @@ spec:
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets: {{ include "stead.references" . }}
       {{- end }}
-      # Its instances leave, then the node ends; the rest is for the pod itself.
+      # Time to move the instances, to shut down the node, and for the pod's own shutdown.
       terminationGracePeriodSeconds: {{ add .Values.drainTimeout .Values.grace 30 }}
-      # Their variables begin with the name of a service: STEAD_… are settings.
+      # A Service named stead would add STEAD_* variables, which collide with Stead's settings.
       enableServiceLinks: false
       {{- if not .Values.hostUsers }}
       hostUsers: false
@@ -92,9 +92,9 @@ spec:
         - name: stead
           {{- include "stead.image" . | nindent 10 }}
           env:
-            # Where an ordinary user's machines are kept.
+            # A non-root user's machine state is stored under HOME.
             - {name: HOME, value: /tmp}
-            # Whose events are made.
+            # Identifies the pod in the events that it publishes.
             - {name: POD_UID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             {{- with .Values.env }}

@@ -1,4 +1,4 @@
-# The API by name, for two ways into a cluster, and an authority of one's own.
+# Exposes the API by host name through Traefik and through a Gateway, and uses an existing CA.
 image: {repository: registry.example.org/stead-pod, tag: "1", pullSecrets: [registry]}
 authority: {existingSecret: incus-authority}
 ingressRoute: {hosts: [incus.example.org, lab.example.org], entryPoints: [websecure]}

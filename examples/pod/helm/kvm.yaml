@@ -1,4 +1,4 @@
-# Three members on three nodes with KVM, on disks of their own, and an address for the API.
+# Three members on three nodes with KVM, with block volumes and a LoadBalancer for the API.
 replicas: 3
 onePerNode: true
 mode: vm

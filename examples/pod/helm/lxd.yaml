@@ -1,4 +1,4 @@
-# What lxd8s does: LXD, from images/pod-lxd.yaml, which stops instances when memory runs out. The pods have users of their own.
+# A setup like lxd8s: LXD from images/pod-lxd.yaml, stopping instances under memory pressure. The pods run in user namespaces.
 replicas: 3
 image: {repository: localhost/stead-pod-lxd}
 kvm: {resource: smarter-devices/kvm}

@@ -1,5 +1,5 @@
-# Members on the kernels of the nodes that they are on: fast without KVM, for nodes that hold nothing else.
-# Mark them: kubectl label node NAME example.org/incus=true
+# Members that run on the Kubernetes nodes' kernels. Fast without KVM, but only safe on dedicated nodes.
+# Label those nodes: kubectl label node NAME example.org/incus=true
 replicas: 3
 mode: nested
 nodeSelector: {example.org/incus: "true"}

@@ -1,4 +1,4 @@
-# What clusters with rules of their own ask for.
+# Scheduling constraints, labels and security settings that a shared cluster may require.
 replicas: 5
 topologySpreadConstraints: [{topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: DoNotSchedule}]
 affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: gpu, operator: DoesNotExist}]}]}}}

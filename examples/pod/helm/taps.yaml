@@ -1,4 +1,4 @@
-# Members on nodes with KVM whose LAN is the kernel's: faster, for a network that is trusted.
+# Members with KVM and a kernel VXLAN LAN, which is faster but unencrypted. Use it only on a trusted network.
 replicas: 3
 mode: vm-tap
 kvm: {resource: squat.ai/kvm}

@@ -1,4 +1,4 @@
-# One member that is gone with its pod.
+# One emulated member without volumes. Its data is lost with the pod.
 mode: emulate
 persistence: {enabled: false}
 networkPolicy: {enabled: false}
