@@ -1,6 +1,6 @@
-//! Reads files that a user names: within a size limit, and in the encodings that editors and shells write.
+//! Reads user-supplied files, with a size limit and in the encodings that editors and shells produce.
 //!
-//! Owns the limit check, named pipes and decoding. Does not own the limits themselves (docs/limits.md lists them) or parsing.
+//! Callers choose the limits (listed in docs/limits.md) and parse the result.
 
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
@@ -14,13 +14,13 @@ use std::{
     path::Path,
 };
 
-/// How long a named pipe may be without a writer, in seconds. A writer that has opened it may take any time.
+/// Seconds to wait for a writer to open a named pipe. Once it has, reads do not time out.
 const WRITER_TIMEOUT_S: i64 = 3;
 
-/// Opens a file for reading. Unlike open(2), does not block forever on a named pipe without a writer.
+/// Opens a file for reading. Unlike open(2), does not block forever on a named pipe that has no writer.
 ///
 /// # Errors
-/// As open(2); [`io::ErrorKind::TimedOut`] for such a pipe.
+/// Fails like open(2), or with [`io::ErrorKind::TimedOut`] if no writer opens the pipe.
 pub fn open(path: &Path) -> io::Result<impl Read + use<>> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC | OFlags::NOCTTY;
     let mut file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
@@ -35,7 +35,7 @@ pub fn open(path: &Path) -> io::Result<impl Read + use<>> {
         };
         // Only a read distinguishes a silent writer (EAGAIN) from no writer (end of file); see pipe(7).
         if ready == 0 && matches!((&mut file).take(1).read_to_end(&mut first), Ok(0)) {
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "it is a named pipe without a writer"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the named pipe has no writer"));
         }
     }
     fcntl_setfl(&file, OFlags::empty())?;
@@ -43,9 +43,6 @@ pub fn open(path: &Path) -> io::Result<impl Read + use<>> {
 }
 
 /// Reads a file of at most `limit` bytes. A larger regular file is rejected without being read.
-///
-/// # Errors
-/// As [`open`] and [`read_from`].
 pub fn read(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     if path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() > limit) {
         return Err(too_large(limit));
@@ -56,17 +53,14 @@ pub fn read(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
 /// Reads a stream of at most `limit` bytes to its end.
 ///
 /// # Errors
-/// As read(2); [`io::ErrorKind::FileTooLarge`] as soon as the limit is exceeded.
+/// Fails with [`io::ErrorKind::FileTooLarge`] as soon as the limit is exceeded.
 pub fn read_from(reader: impl Read, limit: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     reader.take(limit.saturating_add(1)).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > limit { Err(too_large(limit)) } else { Ok(bytes) }
 }
 
-/// Reads and decodes a text file of at most `limit` bytes.
-///
-/// # Errors
-/// As [`read`] and [`decode`].
+/// Reads a text file of at most `limit` bytes and decodes it with [`decode`].
 pub fn read_text(path: &Path, limit: u64) -> io::Result<String> {
     decode(read(path, limit)?)
 }
@@ -77,28 +71,28 @@ fn too_large(limit: u64) -> io::Error {
         _ if limit.is_multiple_of(1 << 10) => format!("{} KiB", limit >> 10),
         _ => format!("{limit} bytes"),
     };
-    io::Error::new(io::ErrorKind::FileTooLarge, format!("it is larger than the limit of {limit}"))
+    io::Error::new(io::ErrorKind::FileTooLarge, format!("the file is larger than the limit of {limit}"))
 }
 
-/// Decodes UTF-8, or UTF-16 as Windows PowerShell writes it, and drops the byte order mark. Line endings are kept.
+/// Decodes UTF-8, or UTF-16 as written by Windows PowerShell, and drops the byte order mark. Line endings are kept.
 ///
 /// # Errors
-/// [`io::ErrorKind::InvalidData`] for any other encoding.
+/// Fails with [`io::ErrorKind::InvalidData`] for any other encoding.
 pub fn decode(mut bytes: Vec<u8>) -> io::Result<String> {
     let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
         let text: Option<String> = char::decode_utf16(units).map(Result::ok).collect();
         text.filter(|_| bytes.len().is_multiple_of(2))
-            .ok_or_else(|| invalid("it is not valid UTF-16 text".into()))
+            .ok_or_else(|| invalid("the file is not valid UTF-16 text".into()))
     };
     match &bytes[..] {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            return Err(invalid("it is UTF-32 text; save it as UTF-8".into()));
+            return Err(invalid("the file is UTF-32 text; save it as UTF-8".into()));
         }
         [0xff, 0xfe, rest @ ..] => return utf16(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => return utf16(rest, u16::from_be_bytes),
-        // Without a byte order mark, by the rule of YAML 1.2, section 5.2.
+        // Detect UTF-16 without a byte order mark, as in YAML 1.2, section 5.2.
         [1..=0x7f, 0, 1..=0x7f, 0, ..] => return utf16(&bytes, u16::from_le_bytes),
         [0, 1..=0x7f, 0, 1..=0x7f, ..] => return utf16(&bytes, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, ..] => drop(bytes.drain(..3)),
@@ -107,7 +101,7 @@ pub fn decode(mut bytes: Vec<u8>) -> io::Result<String> {
     String::from_utf8(bytes).map_err(|e| {
         let valid = &e.as_bytes()[..e.utf8_error().valid_up_to()];
         let line = valid.split(|byte| *byte == b'\n').count();
-        invalid(format!("it is not UTF-8 text (line {line})"))
+        invalid(format!("the file is not UTF-8 text (line {line})"))
     })
 }
 
@@ -128,7 +122,7 @@ mod tests {
                 assert_eq!(decode(bytes).unwrap(), text);
             }
         }
-        assert_eq!(decode(b"a\n\xe9\n".to_vec()).unwrap_err().to_string(), "it is not UTF-8 text (line 2)");
+        assert_eq!(decode(b"a\n\xe9\n".to_vec()).unwrap_err().to_string(), "the file is not UTF-8 text (line 2)");
         assert!(decode(b"\xff\xfea\0b".to_vec()).is_err());
     }
 

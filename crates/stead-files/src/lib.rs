@@ -1,6 +1,6 @@
-//! State files: written atomically, private to their owner, guarded by locks that end with the process that holds them.
+//! Atomic, owner-only state files, and file locks that are released when the holding process exits.
 //!
-//! Owns atomic writes and the meaning of locks. Does not own the contents or the paths of files.
+//! Callers decide where the files live and what they contain.
 
 pub mod input;
 
@@ -15,38 +15,29 @@ use std::{
 };
 use stead_model::format::{self, Stored};
 
-/// Pause between two attempts to take a lock.
 const LOCK_POLL: Duration = Duration::from_millis(5);
 
-/// Whether a file must survive a power cut.
+/// Whether a file must survive a power failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Others rely on it later: its content is on the disk before it gets its name.
+    /// The content is synced to disk before the rename, and the directory after it.
     Durable,
-    /// It is valid only while a lock is held, and no lock survives a power cut.
+    /// Nothing is synced. Use this for files that are valid only while a lock is held, since locks do not survive a
+    /// reboot.
     Volatile,
 }
 
 /// Creates a directory and its parents with mode 0700.
-///
-/// # Errors
-/// As mkdir(2).
 pub fn private_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
-/// Writes a file atomically with mode 0600: readers see the old content or the new.
-///
-/// # Errors
-/// A step failed; the file then still has its old content.
+/// Writes a file atomically with mode 0600. Readers see either the old or the new content, even if the write fails.
 pub fn write(path: &Path, content: &[u8], durability: Durability) -> io::Result<()> {
     write_by_way_of(parent(path), path, content, 0o600, durability)
 }
 
-/// As [`write`], with a temporary file in `directory`, which must be on the same filesystem, and with the given mode.
-///
-/// # Errors
-/// As [`write`].
+/// Like [`write`], but sets `mode` and stages the file in `directory`, which must be on the same filesystem as `path`.
 pub fn write_by_way_of(
     directory: &Path,
     path: &Path,
@@ -67,10 +58,7 @@ pub fn write_by_way_of(
     Ok(())
 }
 
-/// Makes the names in a directory survive a power cut.
-///
-/// # Errors
-/// As fsync(2).
+/// Syncs a directory, so that its entries survive a power failure.
 pub fn sync_dir(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
@@ -79,29 +67,23 @@ fn parent(path: &Path) -> &Path {
     path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Writes a value as JSON of its format's current version, with [`write`].
-///
-/// # Errors
-/// As [`write`].
+/// Atomically writes a value as JSON in the current version of its format.
 pub fn write_json<T: Stored>(path: &Path, value: &T, durability: Durability) -> io::Result<()> {
     write(path, &to_json(&format::encode(value)?)?, durability)
 }
 
-/// A value as the text of a state file: indented JSON with a newline at the end.
-///
-/// # Errors
-/// The value cannot be serialised.
+/// Serializes a value as indented JSON with a trailing newline.
 pub fn to_json<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     let mut json = serde_json::to_vec_pretty(value)?;
     json.push(b'\n');
     Ok(json)
 }
 
-/// Reads a JSON file of the current or an earlier version of its format; `None` if it does not exist.
+/// Reads a JSON state file, migrating earlier versions of its format. Returns `None` if the file does not exist.
 ///
 /// # Errors
-/// The file cannot be read. If it is invalid or a newer Stead wrote it, the error has the kind
-/// [`io::ErrorKind::InvalidData`] and holds a [`format::FormatError`].
+/// If the file is invalid or was written by a newer Stead, the error has the kind [`io::ErrorKind::InvalidData`] and
+/// wraps a [`format::FormatError`].
 pub fn read_json<T: Stored>(path: &Path) -> io::Result<Option<T>> {
     match fs::read(path) {
         Ok(text) => Ok(Some(format::decode(text)?)),
@@ -110,7 +92,7 @@ pub fn read_json<T: Stored>(path: &Path) -> io::Result<Option<T>> {
     }
 }
 
-/// The last `max` bytes of a file as text; empty if it cannot be read.
+/// Returns the last `max` bytes of a file as text, or an empty string if the file cannot be read.
 pub fn tail(path: &Path, max: u64) -> String {
     let read = || -> io::Result<Vec<u8>> {
         let mut file = File::open(path)?;
@@ -123,11 +105,10 @@ pub fn tail(path: &Path, max: u64) -> String {
     String::from_utf8_lossy(&read().unwrap_or_default()).into_owned()
 }
 
-/// Copies a file that may have holes: as a reference where the filesystem can, else what is written of it. The copy is new, and for its
-/// owner only.
+/// Copies a sparse file to a new file with mode 0600. Uses a reflink if the filesystem supports it, and otherwise
+/// copies only the data extents.
 ///
-/// # Errors
-/// Those of reading and writing. A part of the copy may be there then.
+/// A failure may leave a partial copy behind.
 pub fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
     let mut source = File::open(from)?;
     let mut copy = File::options().write(true).create_new(true).mode(0o600).open(to)?;
@@ -146,22 +127,20 @@ pub fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
         let end = seek(&source, rustix::fs::SeekFrom::Hole(begin))?;
         source.seek(SeekFrom::Start(begin))?;
         copy.seek(SeekFrom::Start(begin))?;
-        // On Linux the kernel copies.
+        // On Linux, `io::copy` copies inside the kernel.
         io::copy(&mut Read::by_ref(&mut source).take(end - begin), &mut copy)?;
         at = end;
     }
     Ok(())
 }
 
-/// An exclusive lock on a file, which is created if missing. Released when this is dropped or the process ends.
+/// An exclusive flock(2) on a file, which is created if missing. The lock is released on drop or when the process
+/// exits.
 #[derive(Debug)]
 pub struct Lock(File);
 
 impl Lock {
-    /// Takes the lock; `None` if another process holds it for longer than `patience`.
-    ///
-    /// # Errors
-    /// The file cannot be opened.
+    /// Acquires the lock. Returns `None` if another process still holds it after `timeout`.
     pub fn take(path: &Path, patience: Duration) -> io::Result<Option<Self>> {
         let file = open_lock(path)?;
         let deadline = Instant::now() + patience;
@@ -178,10 +157,7 @@ impl Lock {
         }
     }
 
-    /// Waits for the lock without a time limit.
-    ///
-    /// # Errors
-    /// The file cannot be opened.
+    /// Acquires the lock, waiting indefinitely.
     pub fn wait(path: &Path) -> io::Result<Self> {
         let file = open_lock(path)?;
         loop {
@@ -193,11 +169,10 @@ impl Lock {
         }
     }
 
-    /// Whether the file at this path is the one that is locked. It is not when a former holder has removed it between its
-    /// opening and its locking: who removes locks at their end takes them until this is true.
+    /// Returns whether `path` still refers to the locked file.
     ///
-    /// # Errors
-    /// As stat(2), unless nothing is there.
+    /// The previous holder may have unlinked the file between our open and our flock. Callers that delete their lock
+    /// files must retry until this returns true.
     pub fn is_at(&self, path: &Path) -> io::Result<bool> {
         let (mine, there) = (self.0.metadata()?, fs::metadata(path));
         match there {
@@ -207,10 +182,10 @@ impl Lock {
         }
     }
 
-    /// Whether the lock is held; a file that does not exist is not.
+    /// Returns whether any process holds the lock. A missing file counts as unlocked.
     ///
     /// # Errors
-    /// The file exists and cannot be opened or tested, so that nothing is known of the lock.
+    /// Fails if the file exists but cannot be opened or tested. The state of the lock is then unknown.
     pub fn is_held(path: &Path) -> io::Result<bool> {
         let file = match File::open(path) {
             Ok(file) => file,
@@ -268,7 +243,7 @@ mod tests {
         file.write_all_at(b"two", 5 << 20).unwrap();
         copy_sparse(&from, &to).unwrap();
         assert!(fs::read(&from).unwrap() == fs::read(&to).unwrap());
-        assert!(fs::metadata(&to).unwrap().blocks() * 512 < 1 << 20, "holes are filled");
+        assert!(fs::metadata(&to).unwrap().blocks() * 512 < 1 << 20, "the copy is not sparse");
         assert_eq!(copy_sparse(&from, &to).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
     }
 
@@ -290,7 +265,7 @@ mod tests {
         drop(Lock::wait(&path).unwrap());
     }
 
-    /// As for a file of another user, which root would read: a link to itself cannot be opened by anybody.
+    /// Uses a symlink loop to make open fail, because file permissions do not stop root.
     #[test]
     fn a_lock_that_cannot_be_read_is_not_free() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! Single packages out of a Debian archive: apt with a view of its own, apart from the host's packages. Needs no root.
+//! Downloads individual packages from a Debian archive. Runs apt with private state, so it needs no root and ignores
+//! the host's packages.
 
 use crate::{
     debian::{self, explain},
@@ -12,34 +13,32 @@ use std::{
 };
 use stead_model::recipe::Debian;
 
-/// Where apt finds the keys that this host trusts for packages, and Debian's own.
+/// The host's trusted apt keys. Debian's own keyring is trusted as well.
 const TRUSTED: &str = "/etc/apt/trusted.gpg.d";
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
-/// apt's view of an archive, apart from the host's own: single packages come from it. Needs no root.
+/// A Debian archive, with apt's package lists and configuration in a private directory.
 #[derive(Debug)]
 pub(crate) struct Archive<'a> {
     debian: &'a Debian,
     dir: PathBuf,
 }
 
-/// A package of an [`Archive`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Package {
-    /// Its name.
     pub name: String,
-    /// The newest version.
+    /// The newest version in the archive.
     pub version: String,
 }
 
 impl<'a> Archive<'a> {
-    /// Asks the archive what it has. `dir` is an empty directory.
+    /// Fetches the package lists into `dir`, which must be empty.
     pub fn open(debian: &'a Debian, dir: PathBuf) -> Result<Self> {
         for sub in
             ["etc/trusted", "etc/preferences.d", "state/lists/partial", "cache/archives/partial", "log"]
         {
             let sub = dir.join(sub);
-            fs::create_dir_all(&sub).at("make", &sub)?;
+            fs::create_dir_all(&sub).at("create", &sub)?;
         }
         let write = |name: &str, text: String| {
             let path = dir.join(name);
@@ -65,10 +64,10 @@ impl<'a> Archive<'a> {
         tools::output(&run).map(|out| out.text()).map_err(|e| explain(e, self.debian))
     }
 
-    /// Finds a package, or the real one that a metapackage depends on: its name is `prefix` and a version.
+    /// Looks up a package. A metapackage resolves to its dependency whose name is `prefix` followed by a version.
     ///
     /// # Errors
-    /// [`ImageError::NoPackage`].
+    /// Returns [`ImageError::NoPackage`] if the archive has no such package.
     pub fn find(&self, package: &str, prefix: &str) -> Result<Package> {
         let show = |name: &str| match self.run(APT_CACHE, &["show", "--no-all-versions", name], &self.dir) {
             Ok(text) if text.contains("Package:") => Ok(text),
@@ -85,20 +84,20 @@ impl<'a> Archive<'a> {
         Ok(Package { name, version: field(&control, "Version").unwrap_or_default().to_owned() })
     }
 
-    /// Downloads a package: the path of its file.
+    /// Downloads a package and returns the path of the .deb file.
     pub fn download(&self, package: &Package) -> Result<PathBuf> {
         let to = self.dir.join("deb");
-        fs::create_dir_all(&to).at("make", &to)?;
+        fs::create_dir_all(&to).at("create", &to)?;
         self.run(APT_GET, &["download", "-q", &format!("{}={}", package.name, package.version)], &to)?;
         let mut found = fs::read_dir(&to).at("list", &to)?;
         match found.next() {
             Some(entry) => Ok(entry.at("list", &to)?.path()),
-            None => Err(ImageError::Damaged { what: "apt-get downloaded nothing".into() }),
+            None => Err(ImageError::Damaged { what: "apt-get download produced no file".into() }),
         }
     }
 }
 
-/// apt's configuration for the view in `dir`, independent of the host's.
+/// Returns an apt.conf that confines apt to `dir` and ignores the host's configuration.
 fn apt_config(dir: &Path, old: bool) -> String {
     let dir = dir.display().to_string().replace('\\', "\\\\").replace('"', "\\\"");
     let valid = if old { "Acquire::Check-Valid-Until \"false\";\n" } else { "" };
@@ -110,7 +109,7 @@ fn apt_config(dir: &Path, old: bool) -> String {
     )
 }
 
-/// The real package that a metapackage depends on, from its control fields.
+/// Returns the versioned package that a metapackage depends on, given the metapackage's control fields.
 fn real_package(control: &str, prefix: &str) -> Option<String> {
     let depends = field(control, "Depends")?;
     depends

@@ -1,4 +1,4 @@
-//! Runs a build: each step's result comes from the cache or is made, and the manifest is published last.
+//! Runs an image build. Each step is taken from the cache or executed, and the manifest is published last.
 
 use crate::{
     container::{self, ContainerParts},
@@ -33,35 +33,28 @@ use stead_model::{
     recipe::{self, Base, RecipeKind},
 };
 
-/// Nice value of the steps that run beside the base.
+/// Nice value for the steps that run concurrently with the base step.
 const GIVING_WAY: i32 = 10;
 
-/// Result of a build.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct BuildOutcome {
-    /// The image's name.
     pub name: ImageName,
-    /// Digest of its manifest.
+    /// Digest of the manifest.
     pub digest: Digest,
-    /// Its manifest.
     pub manifest: Manifest,
     /// Whether the store already had this image.
     pub reused: bool,
-    /// What the user should know about the image's contents.
+    /// Warnings about the image's contents.
     pub warnings: Vec<String>,
-    /// The steps with their durations.
     pub steps: Vec<StepReport>,
-    /// Duration of the whole build in milliseconds.
+    /// Total build time in milliseconds.
     pub ms: u64,
 }
 
-/// Builds a recipe's image into the store. If nothing changed, nothing is done.
+/// Builds a recipe into the store. Steps whose inputs have not changed are skipped.
 ///
-/// Builds of the same image wait for each other; different images may be built at once. A build that fails or is killed
-/// leaves only finished, cached steps in the store.
-///
-/// # Errors
-/// [`ImageError`]; [`Failure::is_bad_input`] distinguishes mistakes of the caller.
+/// Builds of the same image are serialized; different images can be built concurrently. A build that fails or is killed
+/// leaves only completed steps in the store.
 pub fn build(
     store: &Store,
     request: &BuildRequest,
@@ -105,7 +98,7 @@ pub fn build(
     })
 }
 
-/// A running build of one image.
+/// An image build in progress.
 pub(crate) struct Run<'a> {
     pub store: &'a Store,
     pub steps: Steps<'a>,
@@ -138,7 +131,7 @@ impl Run<'_> {
                 if !rustix::process::geteuid().is_root() {
                     return Err(ImageError::Privilege {
                         what: format!("a Debian base ({})", self.job.recipe.name),
-                        why: "the packages are installed in a root of their own".into(),
+                        why: "mmdebstrap installs the packages in a chroot".into(),
                     });
                 }
                 space::check(self.store.dir(), debian::SPACE_NEEDED)?;
@@ -159,7 +152,7 @@ impl Run<'_> {
                     self.store.adopt(&path)?
                 };
                 let left_out = made.left_out.into_iter().collect();
-                // An instance's base is read again together with its overlays; private keys are found then.
+                // The base of an instance is scanned for private keys later, when it is merged with the overlays.
                 let warnings = if node { made.warnings } else { Vec::new() };
                 Ok(BaseParts { artifact, packages: made.packages, left_out, warnings })
             }
@@ -248,7 +241,7 @@ impl Run<'_> {
         self.steps.step("kernel", what, key, self.steps.refresh, KernelParts::blobs, make).map(Some)
     }
 
-    /// The programs of each source, one source after the other: a Go build takes all processors by itself.
+    /// Builds the programs of each source. Sources run sequentially, because a single Go build already uses all CPUs.
     fn programs(&self) -> Result<Vec<ProgramParts>> {
         let sources = self.job.recipe.programs.iter().zip(&self.job.programs);
         sources
@@ -261,7 +254,7 @@ impl Run<'_> {
                         return Err(ImageError::Io {
                             operation: "build",
                             path: self.job.dir.join(source.label()),
-                            source: std::io::Error::other("it changed while it was read; build again"),
+                            source: std::io::Error::other("the source changed during the build; run the build again"),
                         });
                     }
                     Ok(parts)
@@ -292,7 +285,7 @@ impl Run<'_> {
     }
 
     fn overlays(&self) -> Result<Vec<Layer>> {
-        // All at once: each mostly waits for its own mksquashfs.
+        // Overlays are built in parallel, since each thread mostly waits for mksquashfs.
         thread::scope(|scope| {
             let threads: Vec<_> = self
                 .job
@@ -317,7 +310,7 @@ impl Run<'_> {
     }
 
     fn files_layer(&self, base: &BaseParts) -> Result<(Artifact, Digest)> {
-        let key = self.job.files_layer_key(Some(base)).expect("the base is known");
+        let key = self.job.files_layer_key(Some(base)).expect("the base has been built");
         let blobs = |parts: &LayerParts| vec![parts.artifact.digest.clone()];
         let parts = self.steps.step("files", "the recipe's files", &key, false, blobs, |scratch| {
             let recipe = secrets::with_steps(&self.job.recipe, &base.left_out);
@@ -333,7 +326,7 @@ impl Run<'_> {
         let path = self.store.blob(digest);
         let cached = path.exists();
         let artifact = if cached {
-            let size = fs::metadata(&path).at("look at", &path)?.len();
+            let size = fs::metadata(&path).at("stat", &path)?.len();
             Artifact { digest: digest.clone(), size: Bytes(size) }
         } else {
             let copy = self.store.copy_in(&self.job.stead_node, &self.store.scratch()?)?;
@@ -341,12 +334,12 @@ impl Run<'_> {
                 return Err(ImageError::Io {
                     operation: "copy",
                     path: self.job.stead_node.clone(),
-                    source: std::io::Error::other("it changed during the build; build again"),
+                    source: std::io::Error::other("the file changed during the build; run the build again"),
                 });
             }
             copy
         };
-        // Also when cached: an earlier step may have been interrupted.
+        // Do this for a cached blob too, in case an earlier build was interrupted before this point.
         self.store.make_executable(&artifact.digest)?;
         self.steps.done("stead-node", cached, begun);
         Ok(artifact)
@@ -358,8 +351,8 @@ impl Run<'_> {
         };
         let extra = self.job.recipe.kernel.as_ref().map_or(&[][..], |k| &k.initrd_modules);
         let made = self.steps.step("initrd", "stead-node and modules", &key, false, one_blob, |scratch| {
-            // The store's copy: the file itself may have been rebuilt since this build started.
-            let path = self.store.blob(self.job.node_digest.as_ref().expect("its key was made of it"));
+            // Read the copy in the store, because the original may have been rebuilt since this build started.
+            let path = self.store.blob(self.job.node_digest.as_ref().expect("the initrd key includes the stead-node digest"));
             let node = fs::read(&path).at("read", &path)?;
             let layer = kernel.modules.as_ref().map(|m| self.store.blob(&m.digest));
             let modules = layer.as_deref().map(|l: &Path| (l, kernel.release.as_str()));
@@ -370,15 +363,16 @@ impl Run<'_> {
 
     fn node(&self) -> Result<(Manifest, Vec<Digest>)> {
         let job = self.job;
-        let node_digest = job.node_digest.as_ref().expect("a node's job has looked at stead-node");
-        // Small steps first, so that their mistakes show before the long bootstrap.
+        let node_digest = job.node_digest.as_ref().expect("node jobs always have a stead-node digest");
+        // Run the quick steps first, so that their errors are reported before the slow bootstrap.
         Merged::of(&[files::tree(&job.recipe, &job.dir)?])?;
         let stead_node = self.stead_node(node_digest)?;
         let (base, kernel, overlays, parts) = thread::scope(|scope| {
-            // A failure elsewhere ends Go and curl, which may run for many minutes, so that it is reported at once.
+            // Go and curl can run for many minutes. Cancel them when another step fails, so that the error is reported
+            // promptly.
             let stop = |_: &ImageError| self.steps.stopper.stop();
-            // The base is waited for, so the other steps and their programs run at low priority. On Linux the nice value
-            // belongs to the thread.
+            // The base step is on the critical path, so the other steps and their child processes run at low priority.
+            // On Linux the nice value is per thread.
             let give_way = || rustix::process::setpriority_process(None, GIVING_WAY);
             let base = scope.spawn(move || self.base().inspect_err(stop));
             let kernel = scope.spawn(move || {
@@ -390,10 +384,10 @@ impl Run<'_> {
                 Ok::<_, ImageError>((self.programs()?, images::make(&self.steps, &job.images)?))
             });
             let overlays = self.overlays().inspect_err(stop);
-            let join = "a thread of this build panicked";
+            let join = "a build thread panicked";
             (base.join().expect(join), kernel.join().expect(join), overlays, parts.join().expect(join))
         });
-        // Mistakes in the recipe are reported before faults of the host.
+        // Report recipe errors in preference to host failures.
         let overlays = overlays?;
         let (base, kernel) = match (base, kernel) {
             (Err(b), Err(k)) if k.is_bad_input() && !b.is_bad_input() => return Err(k),
@@ -460,7 +454,7 @@ impl Run<'_> {
         Ok((manifest, keys))
     }
 
-    /// What the root of an instance or a container is made of, lowest first.
+    /// Returns the sources of an instance or container root filesystem, lowest layer first.
     fn sources(&self, base: &BaseParts, programs: &[ProgramParts], scratch: &Scratch) -> Result<Vec<Source>> {
         let job = self.job;
         let mut sources = vec![Source::Tar {
@@ -484,7 +478,7 @@ impl Run<'_> {
         let job = self.job;
         let base = self.base()?;
         let programs = self.programs()?;
-        let key = job.rootfs_key(Some(&base)).expect("the base is known");
+        let key = job.rootfs_key(Some(&base)).expect("the base has been built");
         let parts: InstanceParts =
             self.steps.step("rootfs", "root and metadata", &key, false, InstanceParts::blobs, |scratch| {
                 let sources = self.sources(&base, &programs, scratch)?;
@@ -499,7 +493,7 @@ impl Run<'_> {
         let job = self.job;
         let base = self.base()?;
         let programs = self.programs()?;
-        let key = job.rootfs_key(Some(&base)).expect("the base is known");
+        let key = job.rootfs_key(Some(&base)).expect("the base has been built");
         let parts: ContainerParts =
             self.steps.step("rootfs", "OCI layout", &key, false, ContainerParts::blobs, |scratch| {
                 let sources = self.sources(&base, &programs, scratch)?;
@@ -509,7 +503,7 @@ impl Run<'_> {
         Ok((Manifest { container: Some(parts.image), ..self.rootless(base) }, self.keys_with_root(key)))
     }
 
-    /// The manifest of an image without layers, but for the image itself.
+    /// Returns the manifest fields that instance and container images share. The caller adds the image itself.
     fn rootless(&self, base: BaseParts) -> Manifest {
         let recipe = &self.job.recipe;
         let modules = self.job.programs.iter().flat_map(|p| p.modules.clone());
@@ -528,7 +522,7 @@ impl Run<'_> {
         }
     }
 
-    /// Cache keys of an image without layers.
+    /// Returns the cache keys of an instance or container image.
     fn keys_with_root(&self, root: Digest) -> Vec<Digest> {
         let mut keys = vec![self.job.base_key.clone(), root];
         keys.extend(self.job.programs.iter().map(|p| p.inputs.clone()));
@@ -540,13 +534,13 @@ fn one_blob(artifact: &Artifact) -> Vec<Digest> {
     vec![artifact.digest.clone()]
 }
 
-/// Writes entries as a zstd tar.
+/// Writes entries to a zstd-compressed tar file.
 fn write_tar(
     path: &Path,
     fill: impl FnOnce(&mut Writer<zstd::stream::write::Encoder<'static, BufWriter<File>>>) -> Result<()>,
 ) -> Result<()> {
-    let file = BufWriter::with_capacity(256 << 10, File::create(path).at("make", path)?);
-    // Level 1: only this build reads it again.
+    let file = BufWriter::with_capacity(256 << 10, File::create(path).at("create", path)?);
+    // Level 1 is enough, because the file is only an intermediate result.
     let zstd = zstd::stream::write::Encoder::new(file, 1).at("write", path)?;
     let mut writer = Writer::new(zstd, squashfs::EPOCH, "");
     fill(&mut writer)?;

@@ -1,51 +1,38 @@
-//! Extracts the uncompressed ELF kernel from a bzImage, by the header of the Linux boot protocol. Pure: bytes in, bytes
-//! out.
+//! Extracts the uncompressed ELF kernel from a bzImage, following the Linux x86 boot protocol. Does no I/O.
 
 use std::io::{self, Read};
 
-/// A kernel image cannot be read.
+/// An error in a kernel image.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BzImageError {
-    /// No boot protocol header.
     #[error("not a bzImage: {0}")]
     NotBzImage(&'static str),
-    /// The payload has an unknown compression format.
-    #[error("payload has an unknown compression format (it begins with {0:02x?})")]
+    #[error("unknown kernel compression format (first bytes: {0:02x?})")]
     Compression(Vec<u8>),
-    /// The payload is damaged.
-    #[error("payload cannot be decompressed")]
+    #[error("cannot decompress the kernel")]
     Decompress(#[source] io::Error),
-    /// The payload is larger than [`MAX_VMLINUX_BYTES`].
-    #[error("payload is larger than {MAX_VMLINUX_BYTES} bytes")]
+    #[error("the decompressed kernel is larger than {MAX_VMLINUX_BYTES} bytes")]
     TooLarge,
-    /// The payload's length differs from its trailer.
-    #[error("payload has {found} bytes, its trailer says {said}")]
+    #[error("the decompressed kernel has {found} bytes, but its trailer specifies {said}")]
     Length {
-        /// Bytes found.
         found: u64,
-        /// Bytes according to the trailer.
         said: u64,
     },
-    /// The payload is not an ELF kernel for this machine.
     #[error("not a 64-bit little-endian ELF kernel: {0}")]
     NotElf(&'static str),
-    /// It has no PVH entry.
     #[error("no Xen PVH note (the kernel was built without CONFIG_PVH)")]
     NoPvh,
 }
 
-/// The largest kernel that is unpacked, in bytes. The largest distribution kernels are under 100 MiB.
+/// Size limit for a decompressed kernel. The largest distribution kernels are under 100 MiB.
 pub const MAX_VMLINUX_BYTES: u64 = 512 << 20;
-/// Note type of the 32-bit physical entry point that QEMU and Firecracker start at.
+/// ELF note type for the 32-bit PVH entry point, which QEMU and Firecracker boot from.
 const XEN_ELFNOTE_PHYS32_ENTRY: u32 = 18;
-/// Boot protocol that introduced `payload_offset`.
+/// The boot protocol version that introduced `payload_offset`.
 const PROTOCOL_WITH_PAYLOAD: u16 = 0x208;
 
-/// The ELF kernel inside a bzImage; an ELF kernel is returned unchanged. The result has a PVH entry.
-///
-/// # Errors
-/// [`BzImageError`] when the image, its payload or the ELF file cannot be read.
+/// Returns the ELF kernel inside a bzImage, or an ELF kernel unchanged. Fails if the kernel has no PVH entry point.
 pub fn vmlinux(kernel: &[u8]) -> Result<Vec<u8>, BzImageError> {
     let elf = elf(kernel)?;
     if pvh_entry(&elf)?.is_none() {
@@ -54,10 +41,7 @@ pub fn vmlinux(kernel: &[u8]) -> Result<Vec<u8>, BzImageError> {
     Ok(elf)
 }
 
-/// As [`vmlinux`], for kernels that nobody wants to start: with or without a PVH entry.
-///
-/// # Errors
-/// [`BzImageError`] when the image or its payload cannot be read.
+/// Like [`vmlinux`], but does not require a PVH entry point. Use it to inspect a kernel without booting it.
 pub fn elf(kernel: &[u8]) -> Result<Vec<u8>, BzImageError> {
     if kernel.starts_with(b"\x7fELF") { Ok(kernel.to_vec()) } else { decompress(payload(kernel)?) }
 }
@@ -72,26 +56,26 @@ fn u64_at(b: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(b.get(at..at.checked_add(8)?)?.try_into().ok()?))
 }
 
-/// The compressed payload, with the four bytes of length that follow most formats.
+/// Returns the compressed payload, including the four-byte length trailer that most formats have.
 fn payload(image: &[u8]) -> Result<&[u8], BzImageError> {
     let bad = BzImageError::NotBzImage;
     if image.get(0x202..0x206) != Some(b"HdrS") {
         return Err(bad("no boot header"));
     }
     if u16_at(image, 0x206).is_none_or(|v| v < PROTOCOL_WITH_PAYLOAD) {
-        return Err(bad("its boot protocol is older than 2.08"));
+        return Err(bad("boot protocol is older than 2.08"));
     }
-    // Zero means four sectors, for historical reasons; the boot sector itself comes before them.
+    // The boot protocol defines 0 as 4 sectors. The count excludes the boot sector.
     let setup_sectors = match image[0x1f1] {
         0 => 4,
         n => usize::from(n),
     };
-    let offset = u32_at(image, 0x248).ok_or(bad("it is too short"))? as usize;
-    let length = u32_at(image, 0x24c).ok_or(bad("it is too short"))? as usize;
+    let offset = u32_at(image, 0x248).ok_or(bad("header is truncated"))? as usize;
+    let length = u32_at(image, 0x24c).ok_or(bad("header is truncated"))? as usize;
     let start =
-        ((setup_sectors + 1) * 512).checked_add(offset).ok_or(bad("its payload lies outside the file"))?;
-    let end = start.checked_add(length).ok_or(bad("its payload lies outside the file"))?;
-    image.get(start..end).ok_or(bad("its payload lies outside the file"))
+        ((setup_sectors + 1) * 512).checked_add(offset).ok_or(bad("payload offset is out of bounds"))?;
+    let end = start.checked_add(length).ok_or(bad("payload length is out of bounds"))?;
+    image.get(start..end).ok_or(bad("payload extends past the end of the file"))
 }
 
 fn decompress(payload: &[u8]) -> Result<Vec<u8>, BzImageError> {
@@ -119,9 +103,9 @@ fn decompress(payload: &[u8]) -> Result<Vec<u8>, BzImageError> {
     }
 }
 
-/// Magic of the legacy frame of the `lz4` tool, which the kernel's build writes: blocks of a length and that many bytes.
+/// Magic number of the legacy LZ4 frame format that kbuild uses: a sequence of length-prefixed blocks.
 const LZ4_LEGACY_MAGIC: &[u8] = b"\x02\x21\x4c\x18";
-/// Each block but the last unpacks to this many bytes.
+/// Uncompressed size of every block except the last.
 const LZ4_LEGACY_BLOCK_BYTES: usize = 8 << 20;
 
 fn unpack_lz4(mut blocks: &[u8]) -> Result<Vec<u8>, BzImageError> {
@@ -132,7 +116,7 @@ fn unpack_lz4(mut blocks: &[u8]) -> Result<Vec<u8>, BzImageError> {
     while blocks.len() > 4 {
         let length = u32_at(blocks, 0).unwrap_or(0) as usize;
         let packed = blocks.get(4..).and_then(|b| b.get(..length)).filter(|p| !p.is_empty());
-        let packed = packed.ok_or_else(|| broken("block is cut off".into()))?;
+        let packed = packed.ok_or_else(|| broken("LZ4 block is truncated".into()))?;
         let n = lz4_flex::block::decompress_into(packed, &mut block).map_err(|e| broken(e.to_string()))?;
         if (out.len() + n) as u64 > MAX_VMLINUX_BYTES {
             return Err(BzImageError::TooLarge);
@@ -149,32 +133,29 @@ fn read_bounded(reader: impl Read) -> Result<Vec<u8>, BzImageError> {
     if out.len() as u64 > MAX_VMLINUX_BYTES { Err(BzImageError::TooLarge) } else { Ok(out) }
 }
 
-/// The PVH entry point of an ELF kernel, when it has one.
-///
-/// # Errors
-/// [`BzImageError::NotElf`].
+/// Returns the PVH entry point of an ELF kernel, if it has one.
 pub fn pvh_entry(elf: &[u8]) -> Result<Option<u64>, BzImageError> {
     let bad = BzImageError::NotElf;
     if elf.get(..6) != Some(b"\x7fELF\x02\x01") {
         return Err(bad("wrong magic"));
     }
-    let header = |v: Option<u64>| v.ok_or(bad("header is cut off"));
+    let header = |v: Option<u64>| v.ok_or(bad("header is truncated"));
     let table = header(u64_at(elf, 0x20))? as usize;
-    let size = usize::from(u16_at(elf, 0x36).ok_or(bad("header is cut off"))?);
-    let count = usize::from(u16_at(elf, 0x38).ok_or(bad("header is cut off"))?);
+    let size = usize::from(u16_at(elf, 0x36).ok_or(bad("header is truncated"))?);
+    let count = usize::from(u16_at(elf, 0x38).ok_or(bad("header is truncated"))?);
     for i in 0..count {
         let at = size
             .checked_mul(i)
             .and_then(|o| o.checked_add(table))
-            .ok_or(bad("program header lies outside the file"))?;
+            .ok_or(bad("program header is out of bounds"))?;
         const PT_NOTE: u32 = 4;
-        if u32_at(elf, at).ok_or(bad("program header lies outside the file"))? != PT_NOTE {
+        if u32_at(elf, at).ok_or(bad("program header is out of bounds"))? != PT_NOTE {
             continue;
         }
         let offset = header(u64_at(elf, at + 8))? as usize;
         let length = header(u64_at(elf, at + 32))? as usize;
-        let end = offset.checked_add(length).ok_or(bad("note lies outside the file"))?;
-        let notes = elf.get(offset..end).ok_or(bad("note lies outside the file"))?;
+        let end = offset.checked_add(length).ok_or(bad("note segment is out of bounds"))?;
+        let notes = elf.get(offset..end).ok_or(bad("note segment is out of bounds"))?;
         if let Some(entry) = pvh_note(notes) {
             return Ok(Some(entry));
         }
@@ -236,7 +217,7 @@ mod tests {
         image
     }
 
-    /// An LZ4 block of literals only.
+    /// Encodes `bytes` as an LZ4 block that contains only literals.
     fn lz4_literals(bytes: &[u8]) -> Vec<u8> {
         let mut out = vec![0xf0];
         let mut left = bytes.len() - 15;

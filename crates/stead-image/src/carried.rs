@@ -1,4 +1,6 @@
-//! Images of the store that a container image carries: a store of their own, where the `stead` in it looks for them.
+//! Embeds node images in a container image (the recipe's `carries` key).
+//!
+//! They are laid out as an image store at the default path, where the `stead` inside the container finds them.
 
 use crate::{
     error::{ImageError, Result},
@@ -9,10 +11,9 @@ use crate::{
 use std::{collections::BTreeMap, os::unix::fs::MetadataExt as _};
 use stead_model::{Digest, ImageName, Manifest, manifest::Artifact};
 
-/// Where the usual store is, without its first slash.
+/// The default store path, without the leading slash.
 const STORE: &str = "var/lib/stead/images";
 
-/// The carried images.
 #[derive(Debug)]
 pub(crate) struct Carried {
     store: Store,
@@ -20,12 +21,12 @@ pub(crate) struct Carried {
 }
 
 impl Carried {
-    /// Finds them in a store.
+    /// Looks up the named images in `store`. Each must be a node image.
     pub fn observe(store: Store, names: &[ImageName]) -> Result<Self> {
         let find = |name: &ImageName| {
             let (digest, manifest) = store.manifest(name)?;
             if manifest.boot.is_none() {
-                return Err(ImageError::input("carries", format!("{name} is no image of nodes")));
+                return Err(ImageError::input("carries", format!("{name} is not a node image")));
             }
             Ok((name.clone(), digest, manifest))
         };
@@ -33,12 +34,12 @@ impl Carried {
         Ok(Self { store, images })
     }
 
-    /// Digests of their manifests.
+    /// Returns the digests of the images' manifests.
     pub fn digests(&self) -> impl Iterator<Item = &Digest> {
         self.images.iter().map(|(_, digest, _)| digest)
     }
 
-    /// The store as files; nothing if there are no images.
+    /// Returns the files of the embedded store, or an empty list if there are no images.
     pub fn tree(&self) -> Vec<Source> {
         if self.images.is_empty() {
             return Vec::new();
@@ -69,7 +70,7 @@ impl Carried {
         let blobs = blobs.into_iter().map(|(digest, size)| {
             let path = format!("{STORE}/blobs/sha256/{}", digest.hex());
             let blob = self.store.blob(&digest);
-            // A node's program is run from the store.
+            // Keep the execute bit, because stead-node is run directly from the store.
             let mode = blob.metadata().map_or(0o444, |about| about.mode() & 0o555);
             (file(path, size, mode), Some(blob))
         });

@@ -1,30 +1,27 @@
-//! Decompression that ends only where the compressed data ends: `Ok(0)` means that everything was read and every checksum
-//! matched. Data that is damaged, truncated or followed by other bytes gives an error with the format and the fault.
+//! Strict decompression of gzip, xz and zstd.
 //!
-//! Owns the formats; does not know what is compressed.
+//! A read returns `Ok(0)` only after all data has been read and every checksum has matched. Corrupt or truncated data
+//! and trailing garbage produce an error that names the format.
 
 use std::io::{self, BufRead, BufReader, Read};
 
-/// How a file is compressed, by its first bytes.
+/// A compression format, detected from magic bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
-    /// Not at all.
+    /// Uncompressed.
     Plain,
-    /// gzip.
     Gzip,
-    /// xz.
     Xz,
-    /// zstd.
     Zstd,
-    /// A format that is recognised but not supported; its name.
+    /// A format that is recognized but not supported, with its name.
     Foreign(&'static str),
 }
 
-/// How many bytes [`Compression::of`] needs.
+/// Number of bytes that [`Compression::detect`] needs.
 const MAGIC_BYTES: u64 = 6;
 
 impl Compression {
-    /// From the first six bytes (or fewer, when there are not more).
+    /// Detects the format from the first six bytes of a file, or fewer if the file is shorter.
     pub fn of(magic: &[u8]) -> Self {
         // A zstd file may begin with a skippable frame: 0x184D2A50 to 0x184D2A5F, little-endian.
         let skippable = magic.len() >= 4 && magic[0] >> 4 == 5 && magic[1..4] == *b"\x2a\x4d\x18";
@@ -60,34 +57,29 @@ impl Compression {
     }
 }
 
-/// Why data cannot be decompressed: the error inside the [`io::Error`] that a reader from [`decompressed`] returns.
+/// The error wrapped in the [`io::Error`] that a [`decompressed`] reader returns for invalid data.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Damage {
-    /// A checksum or the data's structure is wrong.
-    #[error("its {format} data is damaged: {why}")]
+    /// A checksum does not match, or the stream is malformed.
+    #[error("corrupt {format} data: {why}")]
     Broken {
-        /// The format's name.
         format: &'static str,
-        /// The decompressor's words.
+        /// The decompressor's error message.
         why: String,
     },
-    /// It is truncated.
-    #[error("its {format} data ends early: the file is truncated")]
+    #[error("unexpected end of {format} data: the file is truncated")]
     Cut {
-        /// The format's name.
         format: &'static str,
     },
-    /// A format that is not supported.
-    #[error("it is compressed with {format}; only gzip, xz and zstd are supported")]
+    #[error("unsupported compression {format}; only gzip, xz and zstd are supported")]
     Foreign {
-        /// The format's name.
         format: &'static str,
     },
 }
 
 impl Damage {
-    /// Whether a reader's error means damaged data, rather than a failure to read.
+    /// Returns whether `error` was caused by invalid data rather than an I/O failure.
     pub fn is_in(error: &io::Error) -> bool {
         error.get_ref().is_some_and(|e| e.is::<Self>())
     }
@@ -98,11 +90,11 @@ fn broken(format: Compression, why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, damage)
 }
 
-/// A reader of a file's decompressed bytes, whatever its compression. Concatenated members form one file, as they do for
-/// `gzip`, `xz` and `zstd`.
+/// Returns a reader that detects the compression format and decompresses the data. Concatenated members are read as one
+/// stream, as `gzip`, `xz` and `zstd` do.
 ///
 /// # Errors
-/// Its first bytes cannot be read, or its format is not supported ([`Damage::Foreign`]).
+/// Fails if the magic bytes cannot be read or the format is not supported.
 pub fn decompressed(mut reader: impl Read + 'static) -> io::Result<Box<dyn Read>> {
     let mut magic = Vec::new();
     reader.by_ref().take(MAGIC_BYTES).read_to_end(&mut magic)?;
@@ -115,7 +107,7 @@ pub fn decompressed(mut reader: impl Read + 'static) -> io::Result<Box<dyn Read>
         }
         Compression::Xz => {
             use liblzma::stream::{CONCATENATED, Stream, TELL_UNSUPPORTED_CHECK};
-            // A checksum that cannot be verified is an error, not ignored.
+            // Treat a checksum type that cannot be verified as an error.
             let stream = Stream::new_stream_decoder(u64::MAX, CONCATENATED | TELL_UNSUPPORTED_CHECK)?;
             Box::new(liblzma::bufread::XzDecoder::new_stream(whole, stream))
         }
@@ -127,7 +119,7 @@ pub fn decompressed(mut reader: impl Read + 'static) -> io::Result<Box<dyn Read>
     Ok(Box::new(Explained { inner, format, ended: false }))
 }
 
-/// Adds the format to a decompressor's errors. The file's own errors pass unchanged.
+/// Adds the format name to a decompressor's errors. I/O errors from the underlying file pass through unchanged.
 struct Explained {
     inner: Box<dyn Read>,
     format: Compression,
@@ -136,7 +128,8 @@ struct Explained {
 
 impl Read for Explained {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        // After the end a decompressor may report missing input; before it, an empty buffer is not the end.
+        // A decompressor may report missing input when read again after EOF. A read into an empty buffer must not count
+        // as EOF.
         if self.ended || buf.is_empty() {
             return Ok(0);
         }
@@ -156,8 +149,9 @@ impl Read for Explained {
     }
 }
 
-/// gzip as the `gzip` program reads it: members one after another, then nothing or zeros, with which tapes and disks are
-/// padded. Anything else after a member is damage: a member with a damaged header looks like that.
+/// Reads a sequence of gzip members with optional zero padding at the end, as the `gzip` program does.
+///
+/// Any other trailing data is an error, because it cannot be distinguished from a member with a corrupt header.
 struct Gzip<R: BufRead> {
     state: GzipState<R>,
 }
@@ -165,7 +159,7 @@ struct Gzip<R: BufRead> {
 enum GzipState<R: BufRead> {
     Member(flate2::bufread::GzDecoder<R>),
     Padding(R),
-    /// Between two states, and after an error.
+    /// The state at EOF, after an error, and briefly during transitions.
     Ended,
 }
 
@@ -194,7 +188,7 @@ impl<R: BufRead> Read for Gzip<R> {
                     let bytes = rest.fill_buf()?;
                     if bytes.iter().any(|b| *b != 0) {
                         self.state = GzipState::Ended;
-                        return Err(broken(Compression::Gzip, "other bytes follow its end"));
+                        return Err(broken(Compression::Gzip, "trailing garbage after the last member"));
                     }
                     let n = bytes.len();
                     if n == 0 {
@@ -214,7 +208,7 @@ mod tests {
     use super::*;
     use std::{io::Write, process::Command};
 
-    /// Text that compresses well, but not to almost nothing.
+    /// Returns moderately compressible text.
     fn plain() -> Vec<u8> {
         (0..400u32)
             .flat_map(|n| format!("{} line {n}\n", n.wrapping_mul(2_654_435_761)).into_bytes())
@@ -225,7 +219,7 @@ mod tests {
         decompressed(io::Cursor::new(packed))?.read_to_end(&mut out)?;
         Ok(out)
     }
-    /// The bytes as compressed by the program; `None` when it is not installed.
+    /// Compresses `bytes` with `program`. Returns `None` if the program is not installed.
     fn packed_by(program: &str, args: &[&str], bytes: &[u8]) -> Option<Vec<u8>> {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("plain");
@@ -234,7 +228,7 @@ mod tests {
         assert!(out.status.success(), "{program}: {}", String::from_utf8_lossy(&out.stderr));
         Some(out.stdout)
     }
-    /// Each format with the output of its own program. The first eight bytes of gzip hold no data and no checksum.
+    /// Returns the sample text compressed by each format's reference program.
     fn packed() -> Vec<(&'static str, Vec<u8>)> {
         let mut all = Vec::new();
         for (program, args) in
@@ -263,7 +257,7 @@ mod tests {
             let e = unpacked(magic.to_vec()).unwrap_err();
             assert_eq!(
                 e.to_string(),
-                format!("it is compressed with {name}; only gzip, xz and zstd are supported")
+                format!("unsupported compression {name}; only gzip, xz and zstd are supported")
             );
         }
     }
@@ -271,19 +265,19 @@ mod tests {
     #[test]
     fn damaged_compressed_data_is_refused() {
         for (program, bytes) in packed() {
-            // The magic bytes decide whether it is compressed at all.
+            // Keep the magic bytes, or the data would be read as uncompressed.
             for cut in 6..bytes.len() {
                 let e = unpacked(bytes[..cut].to_vec()).expect_err(program);
                 assert!(Damage::is_in(&e) && e.to_string().contains(program), "{program} cut at {cut}: {e}");
             }
             let e = unpacked(bytes[..bytes.len() - 1].to_vec()).unwrap_err();
-            assert_eq!(e.to_string(), format!("its {program} data ends early: the file is truncated"));
+            assert_eq!(e.to_string(), format!("unexpected end of {program} data: the file is truncated"));
             for at in (6..bytes.len()).step_by(7).chain(bytes.len() - 40..bytes.len()) {
                 let mut hit = bytes.clone();
                 hit[at] ^= 1 << (at % 8);
                 match unpacked(hit) {
-                    // Names and times in a header are neither data nor checked.
-                    Ok(out) => assert!(out == plain(), "{program}: a bit at {at} changed the data unnoticed"),
+                    // No checksum covers the file name and timestamp in a header.
+                    Ok(out) => assert!(out == plain(), "{program}: flipping a bit at offset {at} changed the output without an error"),
                     Err(e) => assert!(Damage::is_in(&e), "{program} at {at}: {e}"),
                 }
             }
@@ -310,7 +304,7 @@ mod tests {
             let padded = [&gzip[..], &[0; 1000]].concat();
             assert_eq!(unpacked(padded).unwrap(), b"abc");
         }
-        // A skippable frame, as pzstd and zstd:chunked write.
+        // pzstd and zstd:chunked write skippable frames.
         let mut frames = b"\x50\x2a\x4d\x18\x03\0\0\0abc".to_vec();
         frames.extend(zstd::encode_all(&b"xyz"[..], 1).unwrap());
         assert_eq!(unpacked(frames).unwrap(), b"xyz");

@@ -1,4 +1,4 @@
-//! Writes container images: layers with their configuration, as the tar of an OCI layout that `docker load` reads, too.
+//! Writes container images as OCI layout tar archives that `docker load` also accepts.
 
 use crate::{
     digest::{self, HashWriter},
@@ -24,28 +24,26 @@ use stead_model::{Artifact, Bytes, Digest, Recipe, manifest::ContainerImage, rec
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
-/// Of [`LAYER`], for images that travel: every runtime and registry reads gzip.
+/// Media type suffix for images that are distributed. Every runtime and registry supports gzip.
 const GZIP: &str = "+gzip";
-/// [`EPOCH`] as the configuration writes it.
+/// [`EPOCH`] in RFC 3339 format.
 const CREATED: &str = "2025-01-01T00:00:00Z";
 
-/// What packing a container image gives.
+/// The cached result of packing a container image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerParts {
-    /// The image.
     pub image: ContainerImage,
-    /// What the user should know of what is in it.
+    /// Warnings about the image's contents.
     pub warnings: Vec<String>,
 }
 
 impl ContainerParts {
-    /// Every blob of it.
     pub fn blobs(&self) -> Vec<Digest> {
         vec![self.image.archive.digest.clone()]
     }
 }
 
-/// The image's configuration, as runtimes read it.
+/// Returns the OCI image configuration.
 fn config(container: &ContainerConfig, diff_ids: &[Digest]) -> Value {
     let mut environment: Vec<String> = Vec::new();
     if !container.environment.contains_key("PATH") {
@@ -75,7 +73,7 @@ fn config(container: &ContainerConfig, diff_ids: &[Digest]) -> Value {
     })
 }
 
-/// An entry of the layout and its contents.
+/// A file in the OCI layout.
 struct Part {
     path: String,
     bytes: Contents,
@@ -86,15 +84,16 @@ enum Contents {
     File(PathBuf, u64),
 }
 
-/// A layer in a file of its own.
+/// A layer that has been written to a scratch file.
 struct Layer {
     media_type: String,
     artifact: Artifact,
     path: PathBuf,
 }
 
-/// Packs the root of `sources` with the recipe's configuration. What it carries of the store is a layer of its own, which stays the
-/// same when only the rest changes.
+/// Packs `sources` and the recipe's configuration into a container image.
+///
+/// Embedded node images get a separate layer, so that its digest is stable when only the rest of the image changes.
 pub(crate) fn pack(
     store: &Store,
     scratch: &Scratch,
@@ -121,11 +120,11 @@ pub(crate) fn pack(
     Ok(ContainerParts { image: write_image(store, scratch, config, layers, names(recipe))?, warnings })
 }
 
-/// Writes an image anew with uncompressed layers, which a runtime unpacks sooner. It keeps its configuration, and so the
-/// digest by which Docker knows it; its manifest is another.
+/// Rewrites an image with uncompressed layers, which a runtime unpacks faster. The manifest changes, but the
+/// configuration does not, so the Docker image ID stays the same.
 ///
 /// # Errors
-/// A layer is damaged.
+/// Fails if a layer does not match its diff ID.
 pub(crate) fn repack(
     store: &Store,
     scratch: &Scratch,
@@ -135,11 +134,11 @@ pub(crate) fn repack(
     let mut layers = Vec::new();
     for (n, (layer, diff_id)) in image.layers.iter().enumerate() {
         let path = scratch.path(&format!("layer-{n}.tar"));
-        let mut file = HashWriter::new(File::create(&path).at("make", &path)?);
+        let mut file = HashWriter::new(File::create(&path).at("create", &path)?);
         io::copy(&mut layer.plain()?, &mut file).at("write", &path)?;
         let (_, digest, size) = file.finish();
         if digest != *diff_id {
-            let why = format!("has a layer with digest {digest}, not {diff_id}");
+            let why = format!("layer has digest {digest}, expected {diff_id}");
             return Err(ImageError::input(names.join(" "), why));
         }
         let artifact = Artifact { digest, size: Bytes(size) };
@@ -148,7 +147,7 @@ pub(crate) fn repack(
     write_image(store, scratch, image.config, layers, names)
 }
 
-/// Writes the tar of an OCI layout with one image.
+/// Writes an OCI layout archive that contains a single image.
 fn write_image(
     store: &Store,
     scratch: &Scratch,
@@ -177,7 +176,7 @@ fn write_image(
             "digest": manifest_digest.as_str(),
             "size": manifest.len(),
             "platform": { "architecture": architecture(), "os": "linux" },
-            // The first is containerd's, the second the specification's.
+            // containerd reads the first annotation; the OCI specification defines the second.
             "annotations": {
                 "io.containerd.image.name": name,
                 "org.opencontainers.image.ref.name": name.rsplit_once(':').map_or("latest", |(_, tag)| tag),
@@ -186,7 +185,7 @@ fn write_image(
     }))
     .expect("plain data");
     let blob = |digest: &Digest| format!("blobs/sha256/{}", digest.hex());
-    // Docker's archives have no names with digests.
+    // `RepoTags` in a Docker archive cannot contain digests.
     let tags: Vec<&String> = names.iter().filter(|name| !name.contains('@')).collect();
     let docker = serde_json::to_vec(&json!([{
         "Config": blob(&config_digest),
@@ -213,7 +212,7 @@ fn write_image(
     Ok(ContainerImage { archive, manifest: manifest_digest, names })
 }
 
-/// The names that the image has in a runtime.
+/// Returns the image's references, defaulting to `localhost/NAME:latest`.
 fn names(recipe: &Recipe) -> Vec<String> {
     match recipe.container.as_ref().map(|c| &c.names[..]) {
         None | Some([]) => vec![format!("localhost/{}:latest", recipe.name)],
@@ -221,7 +220,7 @@ fn names(recipe: &Recipe) -> Vec<String> {
     }
 }
 
-/// Writes the root as a tar. Gives the digest of its plain bytes, and the file.
+/// Writes the root filesystem as a layer. Returns the diff ID (the digest of the uncompressed tar) and the layer.
 fn write_layer(
     path: PathBuf,
     plain: bool,
@@ -229,13 +228,13 @@ fn write_layer(
     sources: &[Source],
     warnings: &mut Vec<String>,
 ) -> Result<(Digest, Layer)> {
-    let file = BufWriter::with_capacity(256 << 10, File::create(&path).at("make", &path)?);
+    let file = BufWriter::with_capacity(256 << 10, File::create(&path).at("create", &path)?);
     let file = HashWriter::new(file);
     let (diff_id, (file, digest, size), compression) = if plain {
         let written = write_root(file, merged, sources, warnings)?.finish();
         (written.1.clone(), written, "")
     } else {
-        // flate2 writes no time into gzip's header.
+        // flate2 leaves the gzip timestamp at zero, so the output is reproducible.
         let gzip = HashWriter::new(flate2::write::GzEncoder::new(file, flate2::Compression::default()));
         let (gzip, diff_id, _) = write_root(gzip, merged, sources, warnings)?.finish();
         (diff_id, gzip.finish().at("write", &path)?.finish(), GZIP)
@@ -245,7 +244,6 @@ fn write_layer(
     Ok((diff_id, Layer { media_type: format!("{LAYER}{compression}"), artifact, path }))
 }
 
-/// Writes the root's entries as a tar.
 fn write_root<W: io::Write>(
     to: W,
     merged: &Merged,
@@ -256,12 +254,12 @@ fn write_root<W: io::Write>(
     merged.write(sources, &mut |entry, data| {
         secrets::inspect(entry, data, warnings, &mut |entry, data| out.put(entry, data))
     })?;
-    out.finish().at("write", "the root")
+    out.finish().at("write", "the root filesystem")
 }
 
 fn write_layout(store: &Store, scratch: &Scratch, parts: &[Part]) -> Result<Artifact> {
     let path = scratch.path("container.tar");
-    let file = BufWriter::with_capacity(256 << 10, File::create(&path).at("make", &path)?);
+    let file = BufWriter::with_capacity(256 << 10, File::create(&path).at("create", &path)?);
     let mut out = Writer::new(file, EPOCH, "");
     for directory in ["blobs", "blobs/sha256"] {
         out.put(&Entry::directory(directory.as_bytes(), 0o755), &mut io::empty()).at("write", &path)?;

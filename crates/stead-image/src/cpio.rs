@@ -1,37 +1,30 @@
-//! The initrd's archive format: plain "newc" cpio, written so that the same entries give the same bytes.
+//! Reads and writes uncompressed "newc" cpio archives, the initrd format. The output is reproducible.
 //!
-//! Owns the format only; [`crate::initrd`] chooses what goes into an initrd.
+//! Callers decide what goes into an initrd.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-/// Kind of an entry, with its contents.
+/// The type and contents of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Node {
-    /// A directory.
     Directory,
-    /// A file with these bytes.
     File(Vec<u8>),
-    /// A symbolic link to this target.
     Symlink(String),
-    /// A character device.
     CharDevice {
-        /// Major number.
         major: u32,
-        /// Minor number.
         minor: u32,
     },
 }
 
-/// One entry: its permission bits and its kind. The owner is root, the time is 0.
+/// An archive entry. It is always owned by root and has timestamp 0.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Permission bits.
     pub mode: u32,
-    /// Its kind.
     pub node: Node,
 }
 
-/// An archive: entries by path (relative, no leading `/`), hence always in the same order.
+/// A cpio archive. Entries are sorted by relative path, so their order is deterministic.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Archive {
     entries: BTreeMap<String, Entry>,
@@ -43,11 +36,11 @@ const S_IFDIR: u32 = 0o040_000;
 const S_IFREG: u32 = 0o100_000;
 const S_IFLNK: u32 = 0o120_000;
 const S_IFCHR: u32 = 0o020_000;
-/// Length of a newc header: magic and thirteen fields of eight hexadecimal digits.
+/// Size of a newc header: the magic number and thirteen fields of eight hexadecimal digits.
 const HEADER_BYTES: usize = 110;
 
 impl Archive {
-    /// Adds an entry, and directories with mode 0755 above it where they are missing.
+    /// Adds an entry, creating missing parent directories with mode 0755.
     pub fn put(&mut self, path: &str, mode: u32, node: Node) {
         let mut at = 0;
         while let Some(slash) = path[at..].find('/') {
@@ -58,12 +51,11 @@ impl Archive {
         self.entries.insert(path.to_owned(), Entry { mode, node });
     }
 
-    /// The entries by path.
     pub fn entries(&self) -> &BTreeMap<String, Entry> {
         &self.entries
     }
 
-    /// The archive's bytes. A directory sorts before its contents, as the kernel needs.
+    /// Serializes the archive. Directories precede their contents, as the kernel requires.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for (ino, (path, entry)) in (1u32..).zip(&self.entries) {
@@ -80,10 +72,10 @@ impl Archive {
         out
     }
 
-    /// Reads an archive back.
+    /// Parses an archive.
     ///
     /// # Errors
-    /// The offset of the fault and its description.
+    /// Returns the offset and description of the first malformed entry.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, (usize, &'static str)> {
         let mut archive = Self::default();
         let mut at = 0;
@@ -103,7 +95,7 @@ impl Archive {
             let name_end = name_at.checked_add(name_len).ok_or((at, "name is too long"))?;
             let name = bytes.get(name_at..name_end).ok_or((at, "name is truncated"))?;
             let name =
-                name.strip_suffix(b"\0").and_then(|n| std::str::from_utf8(n).ok()).ok_or((at, "bad name"))?;
+                name.strip_suffix(b"\0").and_then(|n| std::str::from_utf8(n).ok()).ok_or((at, "invalid file name"))?;
             let data_at = name_end.next_multiple_of(4);
             let data_end = data_at.checked_add(size).ok_or((at, "data is too long"))?;
             if name == TRAILER {
@@ -115,7 +107,7 @@ impl Archive {
                 S_IFREG => Node::File(data.to_vec()),
                 S_IFLNK => Node::Symlink(String::from_utf8_lossy(data).into_owned()),
                 S_IFCHR => Node::CharDevice { major: field(9)?, minor: field(10)? },
-                _ => return Err((at, "unknown kind of entry")),
+                _ => return Err((at, "unknown file type")),
             };
             archive.entries.insert(name.to_owned(), Entry { mode: mode & 0o7777, node });
             at = data_end.next_multiple_of(4);
@@ -130,7 +122,7 @@ fn record(out: &mut Vec<u8>, path: &str, ino: u32, mode: u32, links: u32, rdev: 
     out.resize(out.len().next_multiple_of(4), 0);
 }
 
-/// What stands before an entry's bytes.
+/// Writes an entry's header and padded name.
 fn head(
     out: &mut Vec<u8>,
     path: &str,
@@ -153,14 +145,15 @@ fn head(
     out.resize(out.len().next_multiple_of(4), 0);
 }
 
-/// What stands before the bytes of a file that somebody else sends. Behind them are zeros up to a multiple of four bytes.
+/// Returns the header for a file whose contents the caller streams. The caller must pad the contents with zeros to a
+/// multiple of four bytes.
 pub fn before_file(path: &str, mode: u32, size: u32) -> Vec<u8> {
     let mut out = Vec::new();
     head(&mut out, path, 0, S_IFREG | mode, 1, (0, 0), size);
     out
 }
 
-/// The end of an archive.
+/// Returns the trailer entry that terminates an archive.
 pub fn end() -> Vec<u8> {
     Archive::default().to_bytes()
 }
@@ -207,7 +200,7 @@ mod tests {
         assert_eq!(bytes.len() % 4, 0);
     }
 
-    /// The system's own cpio, when installed, lists the same.
+    /// Compares the listing with that of `busybox cpio`.
     #[test]
     fn other_programs_read_it() {
         use std::{

@@ -1,4 +1,4 @@
-//! Debian bases by mmdebstrap: its invocation as a value, what is left out of its result, and what its failures mean.
+//! Bootstraps a Debian base with mmdebstrap, filters its output and classifies its failures.
 
 use crate::{
     error::{ImageError, IoContext, Result},
@@ -18,7 +18,7 @@ use std::{
 use stead_model::recipe::Debian;
 use stead_os::Program;
 
-/// Directories that only people on a full system read.
+/// Documentation, translations and similar files that a node does not need.
 const FOR_READERS: [&str; 6] = [
     "usr/share/bash-completion",
     "usr/share/bug",
@@ -27,25 +27,27 @@ const FOR_READERS: [&str; 6] = [
     "usr/share/locale",
     "usr/share/man",
 ];
-/// Only copyright files are kept of this directory: images are redistributed.
+/// Only copyright files are kept from this directory, because images are redistributed.
 const DOC: &str = "usr/share/doc";
 
-/// Makes dpkg not even unpack what [`keep`] leaves out. mmdebstrap's own `--dpkgopt=path-exclude` would pipe every
-/// essential package through a Python filter: 10 s of 45. The hook writes the option into the tree instead, once the
-/// essential packages are unpacked. The text is constant and run by a shell.
+/// Stops dpkg from unpacking files that [`keep`] would drop anyway.
+///
+/// mmdebstrap's `--dpkgopt=path-exclude` pipes every essential package through a Python filter, which costs 10 s of a
+/// 45 s bootstrap. This hook writes the dpkg option after the essential packages are unpacked instead. A shell runs the
+/// hook, which contains no user input.
 const EXCLUDE_HOOK: &str = r#"--extract-hook=printf 'path-exclude=/usr/share/%s/*\n' bash-completion bug doc info lintian locale man >"$1/etc/dpkg/dpkg.cfg.d/98excludes" && echo 'path-include=/usr/share/doc/*/copyright' >>"$1/etc/dpkg/dpkg.cfg.d/98excludes""#;
 
-/// mmdebstrap gives the tree the build host's name, which packages write into their configuration.
+/// Resets /etc/hostname. mmdebstrap copies the build host's name, and packages would write it into their configuration.
 const HOSTNAME_HOOK: &str = r#"--extract-hook=echo localhost >"$1/etc/hostname""#;
 
-/// Temporary space of a bootstrap, in bytes: downloaded packages, the tree, the packed layer. Measured 480 MB for the
-/// largest shipped recipe.
+/// Temporary disk space for a bootstrap, in bytes: downloaded packages, the unpacked tree and the packed layer. The
+/// largest shipped recipe was measured at 480 MB.
 pub const SPACE_NEEDED: u64 = 1 << 30;
 
-/// The archive that packages come from: `mirror`, followed by the snapshot's timestamp when one is pinned.
+/// Returns the archive URL: `mirror`, followed by the timestamp if the recipe pins a snapshot.
 ///
 /// # Errors
-/// A snapshot without a mirror.
+/// Fails if the recipe has a snapshot but no mirror.
 pub fn archive(debian: &Debian) -> Result<Option<String>> {
     match (&debian.mirror, &debian.snapshot) {
         (Some(mirror), Some(at)) => Ok(Some(format!("{}/{at}/", mirror.trim_end_matches('/')))),
@@ -53,21 +55,20 @@ pub fn archive(debian: &Debian) -> Result<Option<String>> {
         (None, None) => Ok(None),
         (None, Some(_)) => Err(ImageError::input(
             "base.debian.snapshot",
-            "needs \"mirror\": the address of a snapshot archive, below which each timestamp is a directory",
+            "requires \"mirror\" to be the URL of a snapshot archive, which has one directory per timestamp",
         )),
     }
 }
 
-/// Debian's own archive, and its security updates.
 const ARCHIVE: &str = "http://deb.debian.org/debian";
 const SECURITY_ARCHIVE: &str = "http://deb.debian.org/debian-security";
 
-/// mmdebstrap without its output.
+/// Returns the mmdebstrap command without the suite and output arguments.
 fn invocation(debian: &Debian, variant: &str, packages: &[String], tmp: &Path) -> Program {
     let mut args: Vec<String> = vec![
         "--mode=root".into(),
         format!("--variant={variant}"),
-        // Only the host's architecture is built, so QEMU's user emulation is not checked.
+        // Stead only builds for the host's architecture, so QEMU user emulation is not needed.
         "--skip=check/qemu".into(),
     ];
     if !debian.components.is_empty() {
@@ -83,12 +84,9 @@ fn invocation(debian: &Debian, variant: &str, packages: &[String], tmp: &Path) -
     program.env("SOURCE_DATE_EPOCH", EPOCH.to_string()).env("TMPDIR", tmp)
 }
 
-/// mmdebstrap writing the base as a tar to standard output.
-///
-/// # Errors
-/// See [`archive`].
+/// Returns the mmdebstrap command that writes the base to stdout as a tar.
 pub fn bootstrap(debian: &Debian, tmp: &Path) -> Result<Program> {
-    // Essential packages only: an immutable node does not need apt. An instance's recipe names it.
+    // An immutable node does not need apt, so install only essential packages. Instance recipes list apt explicitly.
     let variant = if debian.essential { "essential" } else { "extract" };
     let mut run = invocation(debian, variant, &debian.packages, tmp);
     if debian.essential {
@@ -97,8 +95,10 @@ pub fn bootstrap(debian: &Debian, tmp: &Path) -> Result<Program> {
     Ok(run.args(["--format=tar", &debian.suite, "-"]).args(sources(debian)?))
 }
 
-/// Package sources in mmdebstrap's syntax: none for Debian's own archive, an address, or a line of sources.list for
-/// each suite when a package is wanted from another one (`incus-base/trixie-backports`).
+/// Returns the mirror arguments for mmdebstrap.
+///
+/// This is empty for Debian's own archive, or a single URL for a mirror. If a package comes from another suite
+/// (`incus-base/trixie-backports`), it is one sources.list line per suite.
 fn sources(debian: &Debian) -> Result<Vec<String>> {
     let others: BTreeSet<&str> = debian
         .packages
@@ -112,13 +112,10 @@ fn sources(debian: &Debian) -> Result<Vec<String>> {
     lines(debian, others)
 }
 
-/// Suites that get what is new at once, not as updates.
+/// Suites that have no separate `-updates` and `-security` suites.
 const ROLLING: [&str; 3] = ["unstable", "sid", "experimental"];
 
-/// Lines of sources.list: the suite with its updates, and other suites.
-///
-/// # Errors
-/// See [`archive`].
+/// Returns sources.list lines for the recipe's suite, its updates and the `others` suites.
 pub(crate) fn lines<'a>(debian: &Debian, others: impl IntoIterator<Item = &'a str>) -> Result<Vec<String>> {
     let archive = archive(debian)?;
     let components =
@@ -126,7 +123,7 @@ pub(crate) fn lines<'a>(debian: &Debian, others: impl IntoIterator<Item = &'a st
     let from = archive.as_deref().unwrap_or(ARCHIVE);
     let mut lines = vec![format!("deb {from} {} {components}", debian.suite)];
     if debian.mirror.is_none() && !ROLLING.contains(&debian.suite.as_str()) {
-        // As mmdebstrap does when it is given no source.
+        // Match mmdebstrap's default sources.
         lines.push(format!("deb {from} {}-updates {components}", debian.suite));
         lines.push(format!("deb {SECURITY_ARCHIVE} {}-security {components}", debian.suite));
     }
@@ -134,35 +131,36 @@ pub(crate) fn lines<'a>(debian: &Debian, others: impl IntoIterator<Item = &'a st
     Ok(lines)
 }
 
-/// Result of a bootstrap besides its files.
+/// Metadata collected during a bootstrap.
 #[derive(Debug, Default)]
 pub struct Bootstrapped {
     /// Installed packages and their versions.
     pub packages: BTreeMap<String, String>,
-    /// Names of the identities left out ([`secrets::IDENTITIES`]), sorted.
+    /// Names of the [`secrets::IDENTITIES`] that were removed from the image.
     pub left_out: BTreeSet<String>,
-    /// What the user should know.
     pub warnings: Vec<String>,
 }
 
-/// The host name that packages see during a bootstrap.
+/// The hostname that packages see during a bootstrap.
 const BUILD_HOST: &str = "localhost";
 
-/// Starts mmdebstrap where the host is called [`BUILD_HOST`]: keys, certificates and mail configuration contain the name
-/// of the host they were made on. The calling thread gets its own UTS namespace, so it should do nothing else.
+/// Starts mmdebstrap with the hostname set to [`BUILD_HOST`], because generated keys, certificates and mail
+/// configuration embed the hostname.
+///
+/// This moves the calling thread into a new UTS namespace, so call it from a dedicated thread.
 #[allow(unsafe_code)]
 fn spawn_nameless(run: &Program) -> Result<Child> {
-    // SAFETY: only CLONE_FILES could take file descriptors away from other owners; this asks for a new UTS namespace,
-    // which holds only the host's name.
+    // SAFETY: only CLONE_FILES could invalidate file descriptors owned by other threads. This call unshares only the
+    // UTS namespace, which holds the hostname.
     let own = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWUTS) };
-    // Where that is not permitted, the files that contain the name are still left out.
+    // If unsharing is not permitted, the filter still drops the files that contain the hostname.
     if own.is_ok() {
-        rustix::system::sethostname(BUILD_HOST.as_bytes()).at("set", "the host name of a bootstrap")?;
+        rustix::system::sethostname(BUILD_HOST.as_bytes()).at("set", "the hostname for mmdebstrap")?;
     }
     tools::spawn(run, Stdio::null(), Stdio::piped(), Stdio::piped())
 }
 
-/// Runs mmdebstrap and passes each entry of its result that an image keeps to `put`.
+/// Runs mmdebstrap and calls `put` for each entry that belongs in the image.
 pub fn stream(
     run: &Program,
     debian: &Debian,
@@ -184,13 +182,13 @@ pub fn stream(
         let mut result = Bootstrapped::default();
         let walked = filter(stdout, &mut result, &mut put);
         if walked.is_err() {
-            // It may still be running; on SIGTERM it removes its temporary tree.
+            // mmdebstrap may still be running. On SIGTERM it removes its temporary tree.
             let pid = rustix::process::Pid::from_child(&child);
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         }
         let status = child.wait().at("wait for", MMDEBSTRAP.name)?;
         let stderr = reader.join().unwrap_or_default();
-        // mmdebstrap's own error comes first: when it fails, the tar is truncated too.
+        // Prefer mmdebstrap's error, because its failure also truncates the tar.
         match walked {
             Err(e @ ImageError::Archive { source: crate::tarball::TarError::Write(_), .. }) => Err(e),
             walked => {
@@ -224,7 +222,7 @@ fn filter(
             Keep::Yes => {}
         }
         if tree.add(&entry)? {
-            return Err(crate::tarball::TarError::Refused { entry: text, why: "is there twice".into() });
+            return Err(crate::tarball::TarError::Refused { entry: text, why: "appears twice in the archive".into() });
         }
         if text == "var/lib/dpkg/status" {
             let mut status = Vec::new();
@@ -241,13 +239,14 @@ fn filter(
 enum Keep {
     Yes,
     No,
-    /// Kept without its contents, which come from the build.
+    /// Keep the file but drop its contents, which are specific to the build.
     Empty,
-    /// Left out: it belongs to one machine.
+    /// Drop the file because it must be unique to each machine.
     Never(&'static Identity),
 }
 
-/// What goes into an image from a bootstrapped tree: nothing that reveals when, where or on which machine it was made.
+/// Decides whether a bootstrapped file goes into the image. Anything that reveals when or where the image was built is
+/// dropped.
 fn keep(path: &str, kind: &Kind) -> Keep {
     let below = |dir: &str| path.strip_prefix(dir).is_some_and(|r| r.starts_with('/'));
     if ["etc/machine-id", "etc/resolv.conf"].contains(&path) {
@@ -271,14 +270,14 @@ fn keep(path: &str, kind: &Kind) -> Keep {
         return Keep::No;
     }
     let file = !matches!(kind, Kind::Directory);
-    // Caches are regenerated when missing, except debconf's, which holds answers.
+    // Caches are regenerated on demand. The exception is debconf's, which stores configuration answers.
     let cache = below("var/cache")
         && (!below("var/cache/debconf") || path.ends_with("-old") || path.ends_with("/passwords.dat"));
     if file && (below("var/log") || cache) {
         return Keep::No;
     }
     let dropped = [
-        // Not made by a package, but by the build.
+        // These files come from the bootstrap, not from a package.
         "etc/hostname",
         "etc/hosts",
         "etc/apt/apt.conf.d/99mmdebstrap",
@@ -289,12 +288,12 @@ fn keep(path: &str, kind: &Kind) -> Keep {
     let backup = file
         && ((path.starts_with("etc/") && path.ends_with('-') && !path[4..].contains('/'))
             || (path.starts_with("var/lib/dpkg/") && path.ends_with("-old")));
-    // The interpreter regenerates it when missing, with timestamps in it.
+    // Python bytecode contains timestamps and is regenerated on demand.
     let bytecode = path.split('/').any(|p| p == "__pycache__");
     if dropped.contains(&path) || backup || bytecode { Keep::No } else { Keep::Yes }
 }
 
-/// Installed packages and their versions, from dpkg's status file.
+/// Parses dpkg's status file into a map from installed package to version.
 pub fn installed(status: &str) -> BTreeMap<String, String> {
     let mut out = BTreeMap::new();
     for paragraph in status.split("\n\n") {
@@ -310,11 +309,11 @@ pub fn installed(status: &str) -> BTreeMap<String, String> {
     out
 }
 
-/// What a failure of mmdebstrap or apt means.
+/// Converts a failure of mmdebstrap or apt into a specific error, based on its stderr.
 pub fn explain(error: ImageError, debian: &Debian) -> ImageError {
     let ImageError::ToolFailed { tool, status, stderr } = error else { return error };
     let suite = match &debian.mirror {
-        Some(mirror) => format!("{} of {mirror}", debian.suite),
+        Some(mirror) => format!("{} on {mirror}", debian.suite),
         None => debian.suite.clone(),
     };
     for line in stderr.lines() {
@@ -409,7 +408,7 @@ mod tests {
         let argv = bootstrap(&pinned, Path::new("/t")).unwrap().argv();
         assert_eq!(argv.last().unwrap(), "http://mirror.test/archive/20261101T000000Z/");
         let e = bootstrap(&Debian { mirror: None, ..pinned }, Path::new("/t")).unwrap_err();
-        assert!(e.is_bad_input() && e.to_string().contains("needs \"mirror\""));
+        assert!(e.is_bad_input() && e.to_string().contains("requires \"mirror\""));
     }
 
     #[test]
@@ -423,7 +422,7 @@ mod tests {
             explain(e, &debian())
         };
         let e = failed("I: installing\nE: Unable to locate package no-such-thing\nE: apt-get failed");
-        assert_eq!(e.to_string(), "no package no-such-thing in Debian trixie");
+        assert_eq!(e.to_string(), "package no-such-thing not found in Debian trixie");
         assert!(e.is_bad_input());
         let e = failed(
             "Err:1 http://x trixie InRelease\n  Could not connect to x:80 (127.0.0.1). - connect (111: Connection refused)",
@@ -523,7 +522,7 @@ mod tests {
         assert_eq!(left_out, ["dbus-machine-id", "random-seed", "snakeoil-certificate", "ssh-host-keys"]);
         assert_eq!(
             result.warnings,
-            ["/etc/app/tls.key holds a private key (PKCS #8), which everyone with the image can read"]
+            ["/etc/app/tls.key contains a private key (PKCS #8), which anyone with the image can read"]
         );
     }
 

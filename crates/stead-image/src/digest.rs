@@ -1,4 +1,4 @@
-//! Content digests: of bytes, files, and of structured inputs (cache keys).
+//! SHA-256 digests of bytes and files, and cache keys built from structured inputs.
 
 use crate::error::{IoContext, Result};
 use sha2::{Digest as _, Sha256};
@@ -9,7 +9,7 @@ use std::{
 };
 use stead_model::Digest;
 
-/// Hashes the bytes written to it and passes them on.
+/// A writer that hashes everything it forwards to the inner writer.
 pub struct HashWriter<W> {
     inner: W,
     hash: Sha256,
@@ -17,11 +17,10 @@ pub struct HashWriter<W> {
 }
 
 impl<W: Write> HashWriter<W> {
-    /// Wraps `inner`.
     pub fn new(inner: W) -> Self {
         Self { inner, hash: Sha256::new(), len: 0 }
     }
-    /// The inner writer, the digest and the number of bytes.
+    /// Returns the inner writer, the digest and the number of bytes written.
     pub fn finish(self) -> (W, Digest, u64) {
         (self.inner, Digest::from_bytes(&self.hash.finalize().into()), self.len)
     }
@@ -38,12 +37,11 @@ impl<W: Write> Write for HashWriter<W> {
     }
 }
 
-/// Digest of bytes in memory.
 pub fn of_bytes(bytes: &[u8]) -> Digest {
     Digest::from_bytes(&Sha256::digest(bytes).into())
 }
 
-/// Digest and length of everything a reader returns.
+/// Reads to EOF and returns the digest and length of the data.
 pub fn of_reader(mut reader: impl Read) -> io::Result<(Digest, u64)> {
     let mut writer = HashWriter::new(io::sink());
     let mut buf = vec![0; 256 << 10];
@@ -57,37 +55,34 @@ pub fn of_reader(mut reader: impl Read) -> io::Result<(Digest, u64)> {
     Ok((digest, len))
 }
 
-/// Digest and length of a file.
+/// Returns the digest and length of a file.
 pub fn of_file(path: &Path) -> Result<(Digest, u64)> {
     let file = File::open(path).at("open", path)?;
     of_reader(file).at("read", path)
 }
 
-/// A cache key made of parts. Lengths are hashed too, so that different lists of parts never give the same key.
+/// Builds a cache key from a list of parts. Each part is length-prefixed, so different lists never hash the same bytes.
 pub struct Key(Sha256);
 
 impl Key {
-    /// A key of one kind of result. The kind contains a version: change it when the build procedure changes.
+    /// Starts a key for one kind of result. `kind` ends in a version number; increase it when the build procedure
+    /// changes.
     pub fn new(kind: &str) -> Self {
         let mut key = Self(Sha256::new());
         key.part(kind.as_bytes());
         key
     }
-    /// Adds a part.
     pub fn part(&mut self, bytes: &[u8]) -> &mut Self {
         self.0.update((bytes.len() as u64).to_be_bytes());
         self.0.update(bytes);
         self
     }
-    /// Adds a text.
     pub fn text(&mut self, text: &str) -> &mut Self {
         self.part(text.as_bytes())
     }
-    /// Adds a number.
     pub fn number(&mut self, n: u64) -> &mut Self {
         self.part(&n.to_be_bytes())
     }
-    /// The key.
     pub fn digest(self) -> Digest {
         Digest::from_bytes(&self.0.finalize().into())
     }

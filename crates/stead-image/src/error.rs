@@ -1,181 +1,140 @@
-//! Errors between a recipe and the store. Owns their messages and hints; the command line prints the chain.
+//! Errors from building and storing images, with their hints.
 
 use crate::{bzimage::BzImageError, kernel::configure::Lost, tarball::TarError, tools::Tool};
 use std::{io, path::PathBuf};
 use stead_model::{Bytes, Failure, FailureKind, ImageName, SpecError};
 use stead_os::CommandError;
 
-/// An operation of this crate failed.
+/// An error from an image build or a store operation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImageError {
-    /// The recipe cannot be parsed.
     #[error("cannot parse the recipe")]
     Recipe(#[source] SpecError),
-    /// Something that the recipe or the caller names is missing or invalid.
+    /// A path or key in the recipe or request is missing or invalid.
     #[error("{subject}: {why}")]
     Input {
-        /// The path or key.
+        /// The offending path or key.
         subject: String,
-        /// What is wrong with it.
         why: String,
     },
-    /// A tar or OCI layer was refused.
-    #[error("{archive} refused")]
+    /// A tar archive or OCI layer could not be processed.
+    #[error("cannot use archive {archive}")]
     Archive {
-        /// The archive.
         archive: String,
-        /// The entry and why.
         #[source]
         source: TarError,
     },
-    /// The kernel cannot be read.
     #[error("cannot read kernel {path}")]
     Kernel {
-        /// The kernel file.
         path: String,
-        /// Why.
         #[source]
         source: BzImageError,
     },
-    /// The store has no such image.
-    #[error("there is no image {name}")]
+    #[error("image \"{name}\" not found")]
     NoImage {
-        /// Its name.
         name: ImageName,
     },
-    /// A file operation failed.
     #[error("cannot {operation} {path}")]
     Io {
-        /// What was tried, a verb.
+        /// A verb that completes "cannot ...", such as "open".
         operation: &'static str,
-        /// The path.
         path: PathBuf,
-        /// The system's answer.
         #[source]
         source: io::Error,
     },
-    /// A program that the build needs is not installed.
-    #[error("program {tool} is not installed")]
+    #[error("{tool} is not installed")]
     ToolMissing {
-        /// Its name.
         tool: String,
-        /// Debian package that has it.
+        /// The Debian package that provides the tool.
         package: String,
     },
-    /// Programs or headers that the build needs are not installed.
-    #[error("{what} needs {}", .missing.iter().map(|tool| tool.name).collect::<Vec<_>>().join(", "))]
+    /// Several required tools or headers are not installed.
+    #[error("{what} requires {}", .missing.iter().map(|tool| tool.name).collect::<Vec<_>>().join(", "))]
     ToolsMissing {
-        /// They, with their packages.
         missing: Vec<Tool>,
-        /// What is done with them.
+        /// The task that requires them.
         what: &'static str,
     },
-    /// A kernel does not take over what its configuration asks for.
-    #[error("the kernel cannot be configured as wanted{}", .lost.iter().map(|lost| format!("\n  {lost}")).collect::<String>())]
+    /// Kconfig dropped or changed some of the requested options.
+    #[error("some kernel options could not be set{}", .lost.iter().map(|lost| format!("\n  {lost}")).collect::<String>())]
     KernelOptions {
-        /// The options, with reasons.
         lost: Vec<Lost>,
     },
-    /// A program failed.
     #[error("{tool} failed ({status}){}", tail(.stderr))]
     ToolFailed {
-        /// Its name and arguments.
+        /// The command line.
         tool: String,
         /// Exit code or signal.
         status: String,
-        /// The last lines it wrote on standard error.
+        /// The last lines of stderr.
         stderr: String,
     },
-    /// A program is older than what is to be built with it.
-    #[error("{tool} {found} is too old: {by} needs {needed}")]
+    #[error("{tool} {found} is too old: {by} requires {needed}")]
     ToolTooOld {
-        /// Its name.
         tool: String,
-        /// Its version.
+        /// The installed version.
         found: String,
-        /// The version that is needed.
+        /// The minimum version.
         needed: String,
-        /// What needs it.
+        /// The module or file that sets the minimum.
         by: String,
     },
-    /// Something that the recipe names by its address was not downloaded.
-    #[error("{url} cannot be downloaded: {detail}")]
+    #[error("cannot download {url}: {detail}")]
     Download {
-        /// The address.
         url: String,
-        /// The downloading program's words.
+        /// The error message from curl or skopeo.
         detail: String,
-        /// The server answered that it does not have it.
+        /// Whether the server reported that the resource does not exist.
         missing: bool,
     },
-    /// Go modules cannot be downloaded.
-    #[error("the Go module proxy cannot be reached: {detail}")]
+    #[error("cannot reach the Go module proxy: {detail}")]
     GoProxy {
-        /// Go's words.
         detail: String,
     },
-    /// A Go package was not built.
-    #[error("Go package {package} cannot be built{}", tail(.detail))]
+    #[error("cannot build Go package {package}{}", tail(.detail))]
     GoBuild {
-        /// The package.
         package: String,
-        /// Go's words about the first package that failed.
+        /// Go's error output for the first package that failed.
         detail: String,
     },
-    /// A package of the recipe does not exist.
-    #[error("no package {package} in Debian {suite}")]
+    #[error("package {package} not found in Debian {suite}")]
     NoPackage {
-        /// The package.
         package: String,
-        /// The suite, with the mirror if one is named.
+        /// The suite, followed by the mirror if the recipe specifies one.
         suite: String,
     },
-    /// The mirror does not have the suite.
-    #[error("the mirror has no suite {suite}{}", tail(.detail))]
+    #[error("Debian suite {suite} not found{}", tail(.detail))]
     NoSuite {
-        /// The suite.
         suite: String,
-        /// The package manager's message.
         detail: String,
     },
-    /// The mirror does not answer.
-    #[error("the Debian mirror cannot be reached: {detail}")]
+    #[error("cannot reach the Debian mirror: {detail}")]
     Mirror {
-        /// The package manager's message.
         detail: String,
     },
-    /// Too little space.
-    #[error("{path} has {free} free, the build needs about {needed}")]
+    #[error("not enough disk space: {path} has {free} free, but the build needs about {needed}")]
     Space {
-        /// Where.
         path: PathBuf,
-        /// Free space.
         free: Bytes,
-        /// Space needed.
         needed: Bytes,
     },
-    /// The build needs root.
-    #[error("building {what} needs root: {why}")]
+    #[error("building {what} requires root: {why}")]
     Privilege {
-        /// What is built.
         what: String,
-        /// Why.
         why: String,
     },
-    /// A newer Stead built the image.
+    /// The image was built by a newer version of Stead.
     #[error("cannot read image {}", .image.short())]
     Newer {
-        /// Digest of its manifest.
+        /// Digest of the image's manifest.
         image: stead_model::Digest,
-        /// What this release does not understand.
         #[source]
         source: stead_model::format::NewerFormat,
     },
-    /// A file of the store is missing or has wrong contents.
-    #[error("the store is damaged: {what}")]
+    /// A file in the store is missing or has the wrong contents.
+    #[error("the image store is corrupt: {what}")]
     Damaged {
-        /// Which file and how.
         what: String,
     },
 }
@@ -184,10 +143,9 @@ fn tail(text: &str) -> String {
     if text.is_empty() { String::new() } else { format!(": {text}") }
 }
 
-/// Result of this crate.
 pub type Result<T, E = ImageError> = std::result::Result<T, E>;
 
-/// Bad input is a mistake in the recipe, the overlay or the name, rather than a fault of this host.
+/// Mistakes in a recipe, overlay or image name count as bad input. Everything else is a runtime failure.
 impl Failure for ImageError {
     fn failure_kind(&self) -> FailureKind {
         if self.input_is_at_fault() { FailureKind::BadInput } else { FailureKind::Failed }
@@ -195,22 +153,24 @@ impl Failure for ImageError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::NoImage { name } => Some(format!(
-                "`stead image ls` lists the images that are built; `stead image build images/{name}.yaml` builds this one"
+                "run `stead image build images/{name}.yaml` to build it, or `stead image ls` to list the \
+                 available images"
             )),
-            Self::ToolMissing { package, .. } => Some(format!("install it: apt-get install {package}")),
+            Self::ToolMissing { package, .. } => Some(format!("install it with `apt-get install {package}`")),
             Self::ToolsMissing { missing, .. } => {
                 let packages: Vec<&str> = missing.iter().map(|tool| tool.package).collect();
-                Some(format!("install them: apt-get install {}", packages.join(" ")))
+                Some(format!("install them with `apt-get install {}`", packages.join(" ")))
             }
             Self::KernelOptions { .. } => {
-                Some("add to the configuration what an option needs, or leave the option out".to_owned())
+                Some("enable the missing dependencies in the kernel configuration, or remove the options".to_owned())
             }
             Self::ToolTooOld { tool, needed, .. } => Some(format!(
-                "install {tool} {needed} or newer (Debian: golang-go of a newer suite or its backports) and put it first in \
-                 PATH"
+                "install {tool} {needed} or newer and put it first in PATH (on Debian: golang-go from \
+                 backports or a newer suite)"
             )),
             Self::GoProxy { .. } => Some(
-                "set GOPROXY to one that is reachable, as `go env -w` does, or build where the modules are in Go's cache"
+                "set a reachable proxy with `go env -w GOPROXY=URL`, or build on a host that has the \
+                 modules in its Go cache"
                     .to_owned(),
             ),
             _ => None,
@@ -220,7 +180,7 @@ impl Failure for ImageError {
 
 impl ImageError {
     fn input_is_at_fault(&self) -> bool {
-        // A read error without a system error number is about the archive's bytes.
+        // A read error without an errno means that the archive itself is malformed.
         if let Self::Archive { source: TarError::Read(e), .. } = self {
             return e.raw_os_error().is_none();
         }
@@ -259,7 +219,7 @@ impl From<CommandError> for ImageError {
                 Self::ToolFailed { tool: command, status, stderr: said }
             }
             CommandError::TimedOut { command, after, said } => {
-                let status = format!("no end after {} s", after.as_secs());
+                let status = format!("timed out after {} s", after.as_secs());
                 Self::ToolFailed { tool: command, status, stderr: said }
             }
             CommandError::TooMuch { command, limit_bytes } => {
@@ -270,7 +230,7 @@ impl From<CommandError> for ImageError {
     }
 }
 
-/// Adds operation and path to an [`io::Error`].
+/// Adds the operation and the path to an [`io::Error`].
 pub(crate) trait IoContext<T> {
     fn at(self, operation: &'static str, path: impl Into<PathBuf>) -> Result<T>;
 }

@@ -1,6 +1,6 @@
-//! Copies a container image out of the store: as the archive that it is there, or as the folder of an OCI layout.
+//! Exports a container image from the store, as a tar archive or as an OCI layout directory.
 //!
-//! Both are written beside their place and renamed, so nobody sees half of one.
+//! Both are written under a temporary name and then renamed, so a partial export is never visible.
 
 use crate::{
     error::{ImageError, IoContext, Result},
@@ -13,20 +13,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where a tar says what it is, and how (`tar(5)`).
+/// Offset and value of the tar magic number; see tar(5).
 const TAR: (usize, &[u8]) = (257, b"ustar");
 
-/// Copies an archive to a file. One that is there is replaced if it is an archive, too, or empty.
-///
-/// # Errors
-/// Something else is there, or a file operation failed.
+/// Copies an archive to `to`. An existing file is replaced only if it is empty or is also a tar archive.
 pub fn archive(from: &Path, to: &Path) -> Result<()> {
-    // The file that a link leads to is replaced, not the link.
+    // Replace a symlink's target, not the symlink.
     let to = resolved(to)?;
     if fs::symlink_metadata(&to).is_ok() && !is_replaceable(&to).at("read", &to)? {
         return Err(ImageError::input(
             to.display().to_string(),
-            "is not an archive, so it is not overwritten",
+            "refusing to overwrite a file that is not an archive",
         ));
     }
     let parent = to.parent().unwrap_or(Path::new("/"));
@@ -34,19 +31,19 @@ pub fn archive(from: &Path, to: &Path) -> Result<()> {
         .prefix(".new-")
         .permissions(Permissions::from_mode(0o666))
         .tempfile_in(parent)
-        .at("make a file in", parent)?;
+        .at("create a file in", parent)?;
     io::copy(&mut File::open(from).at("open", from)?, file.as_file_mut()).at("write", &to)?;
     file.persist(&to).map_err(|e| e.error).at("write", &to)?;
     Ok(())
 }
 
-/// The path without links, if something is there.
+/// Canonicalizes `path` if it exists, and otherwise makes it absolute.
 fn resolved(path: &Path) -> Result<PathBuf> {
     fs::canonicalize(path).or_else(|_| std::path::absolute(path)).at("resolve", path)
 }
 
 fn is_replaceable(path: &Path) -> io::Result<bool> {
-    // Opening a pipe would wait for its writer.
+    // Opening a named pipe would block until it has a writer.
     if !fs::metadata(path)?.is_file() {
         return Ok(false);
     }
@@ -56,21 +53,18 @@ fn is_replaceable(path: &Path) -> io::Result<bool> {
     Ok(first.is_empty() || first.get(TAR.0..end) == Some(TAR.1))
 }
 
-/// Unpacks the layout in an archive into a folder, which must be new or empty.
-///
-/// # Errors
-/// The folder has files, the archive is damaged, or a file operation failed.
+/// Unpacks an OCI layout archive into a directory, which must be empty or not exist yet.
 pub fn folder(from: &Path, to: &Path) -> Result<()> {
     let to = resolved(to)?;
     let shown = || to.display().to_string();
     match fs::read_dir(&to).map(|mut entries| entries.next().is_none()) {
         Ok(true) => {}
         Ok(false) => {
-            return Err(ImageError::input(shown(), "is not empty: a layout gets a folder of its own"));
+            return Err(ImageError::input(shown(), "directory is not empty; export to a new or empty directory"));
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
         Err(e) if e.kind() == io::ErrorKind::NotADirectory => {
-            return Err(ImageError::input(shown(), "is not a folder"));
+            return Err(ImageError::input(shown(), "not a directory"));
         }
         Err(e) => return Err(e).at("read", &to),
     }
@@ -79,10 +73,10 @@ pub fn folder(from: &Path, to: &Path) -> Result<()> {
         .prefix(".new-")
         .permissions(Permissions::from_mode(0o777))
         .tempdir_in(parent)
-        .at("make a folder in", parent)?;
+        .at("create a directory in", parent)?;
     oci::named(from, || Layout::open(from)?.unpack(beside.path()))?;
-    fs::rename(beside.path(), &to).at("make", &to)?;
-    // It has moved: there is nothing to remove.
+    fs::rename(beside.path(), &to).at("create", &to)?;
+    // The directory has been renamed, so disable its cleanup.
     let _ = beside.keep();
     Ok(())
 }
@@ -138,7 +132,7 @@ mod tests {
         folder(&from, &to).unwrap();
         assert_eq!(fs::read(to.join("blobs/sha256/ab")).unwrap(), b"abc");
         assert!(folder(&from, &to).unwrap_err().to_string().contains("is not empty"));
-        assert!(folder(&from, &from).unwrap_err().to_string().contains("is not a folder"));
+        assert!(folder(&from, &from).unwrap_err().to_string().contains("not a directory"));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 }

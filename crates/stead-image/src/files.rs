@@ -1,4 +1,5 @@
-//! The recipe's own files as entries: `files`, the system spec, and directories that every node mounts on.
+//! Generates the entries that the recipe itself defines: `files`, the system spec and the mount points that every node
+//! needs.
 
 use crate::{
     error::{ImageError, IoContext, Result},
@@ -16,7 +17,7 @@ use stead_model::{
     recipe::{Base, File, RecipeKind},
 };
 
-/// Directories that a node's root needs whatever its base contains.
+/// Directories that every node needs, even if its base lacks them.
 const NODE_DIRECTORIES: [(&str, u32); 9] = [
     ("dev", 0o755),
     ("etc", 0o755),
@@ -29,13 +30,11 @@ const NODE_DIRECTORIES: [(&str, u32); 9] = [
     ("var", 0o755),
 ];
 
-/// The largest `source` accepted, in bytes. Larger content belongs in an overlay.
+/// Size limit for a file's `source`. Larger content belongs in an overlay.
 const MAX_SOURCE_BYTES: u64 = 1 << 30;
 
-/// The files that the recipe takes from its folder, in the recipe's order; missing optional ones are left out.
-///
-/// # Errors
-/// A file that is not optional is missing.
+/// Returns the paths of the recipe's `source` files, in recipe order. Missing optional files are skipped; any other
+/// missing file is an error.
 pub fn sources(recipe: &Recipe, dir: &Path) -> Result<Vec<PathBuf>> {
     let mut out = Vec::new();
     for file in &recipe.files {
@@ -44,12 +43,12 @@ pub fn sources(recipe: &Recipe, dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(out)
 }
 
-/// A warning for each optional file that is left out because its source is missing.
+/// Returns a warning for each optional file whose source is missing.
 pub(crate) fn missing_optional(recipe: &Recipe, dir: &Path) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     for file in &recipe.files {
         if let (Some(source), None) = (&file.source, source_of(file, dir)?) {
-            warnings.push(format!("{} is left out: its optional source {source} does not exist", file.path));
+            warnings.push(format!("skipping {}: optional source {source} does not exist", file.path));
         }
     }
     Ok(warnings)
@@ -62,25 +61,23 @@ fn source_of(file: &File, dir: &Path) -> Result<Option<PathBuf>> {
         Ok(meta) if meta.is_file() && meta.len() <= MAX_SOURCE_BYTES => Ok(Some(path)),
         Ok(meta) if meta.is_file() => Err(ImageError::input(
             path.display().to_string(),
-            format!("is larger than {MAX_SOURCE_BYTES} bytes; make it an overlay"),
+            format!("file is larger than {MAX_SOURCE_BYTES} bytes; add it as an overlay instead"),
         )),
-        Ok(_) => Err(ImageError::input(path.display().to_string(), "is not a file; make it an overlay")),
+        Ok(_) => Err(ImageError::input(path.display().to_string(), "not a regular file; add it as an overlay instead")),
         Err(e) if e.kind() == io::ErrorKind::NotFound && file.optional => Ok(None),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Err(ImageError::input(
             path.display().to_string(),
-            format!("is missing: the source of {}", file.path),
+            format!("file is missing (it is the source of {})", file.path),
         )),
-        Err(e) => Err(e).at("look at", &path),
+        Err(e) => Err(e).at("stat", &path),
     }
 }
 
-/// The recipe's files as a tree.
-///
-/// # Errors
-/// A source cannot be read.
+/// Returns the recipe's files as an in-memory source.
 pub fn tree(recipe: &Recipe, dir: &Path) -> Result<Source> {
     let mut entries: BTreeMap<Vec<u8>, (Entry, Vec<u8>)> = BTreeMap::new();
-    // Debian's `/bin` is a link into `/usr`; where nothing is below them, files are where the recipe says.
+    // On Debian, `/bin` is a symlink into `/usr`. A scratch base has no such symlinks, so its paths are used as
+    // written.
     let has_links = recipe.base != Base::Scratch;
     let mut put = |path: &str, mode: u32, owner: (u32, u32), kind: Kind, data: Vec<u8>| {
         let clean: Vec<&str> = path.split('/').filter(|p| !p.is_empty() && *p != ".").collect();
@@ -163,6 +160,6 @@ mod tests {
         assert!(e.is_bad_input() && e.to_string().contains("missing"), "{e}");
         let escaping = yaml.replace("../a", "../../../a");
         let e = tree(&Recipe::from_yaml("x.yaml", &escaping).unwrap(), dir.path()).unwrap_err();
-        assert!(e.is_bad_input() && e.to_string().contains("leaves the root"), "{e}");
+        assert!(e.is_bad_input() && e.to_string().contains("escapes the root"), "{e}");
     }
 }

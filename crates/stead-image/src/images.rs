@@ -1,8 +1,9 @@
-//! Container images that nodes import at boot: from recipes, archives and registries, together one layer.
+//! Builds the layer of container images that nodes import at boot. Images come from recipes, OCI archives or
+//! registries.
 //!
-//! Each becomes the tar of an OCI layout with uncompressed layers, because a node unpacks it at its first boot; the
-//! squashfs around them is compressed. skopeo speaks with registries: it knows the host's credentials, mirrors and
-//! certificates.
+//! Each image is stored as an OCI layout archive with uncompressed layers, because the node unpacks it on first boot
+//! and the surrounding squashfs is already compressed. Pulls use skopeo, which honors the host's credentials, mirrors
+//! and certificates.
 
 use crate::{
     build::Run,
@@ -28,17 +29,16 @@ use stead_model::{
 };
 use stead_os::Program;
 
-/// Name of the layer.
 pub(crate) const LAYER: &str = "images";
 
-/// A source that was looked at.
+/// An image source whose inputs have been resolved and hashed.
 #[derive(Debug)]
 pub(crate) struct Observed {
-    /// Name of its step in the plan.
+    /// Name of the step in the build plan.
     pub step: String,
-    /// What is done, for people.
+    /// Human-readable description of the step.
     pub what: String,
-    /// The program that is run, when there is one.
+    /// The command that the step runs, or empty if it runs none.
     pub argv: Vec<String>,
     /// Hash of everything the image depends on.
     pub inputs: Digest,
@@ -52,10 +52,7 @@ enum Way {
     Registry(Reference),
 }
 
-/// Looks at a source.
-///
-/// # Errors
-/// Something it names is missing or malformed.
+/// Resolves an image source and computes its cache key.
 pub(crate) fn observe(
     store: &Store,
     source: &ImageSource,
@@ -68,9 +65,10 @@ pub(crate) fn observe(
         let path = existing(base_dir, recipe, "images: recipe")?;
         let request = BuildRequest::new(&path, "");
         let nested = request.recipe()?;
-        // Checked before its contents are observed: container recipes have no `images`, so recipes cannot form a cycle.
+        // Check the kind before resolving the nested recipe. Container recipes cannot have `images`, so this prevents
+        // cycles.
         if nested.kind != RecipeKind::Container {
-            let why = "is not a recipe with \"kind: container\"";
+            let why = "expected a recipe with \"kind: container\"";
             return Err(ImageError::input(path.display().to_string(), why));
         }
         let mut job = Job::of(store, &request, nested)?;
@@ -98,7 +96,7 @@ pub(crate) fn observe(
         });
     }
     let Some(oci) = &source.oci else {
-        return Err(ImageError::input("images", "needs exactly one of \"recipe\", \"oci\" and \"registry\""));
+        return Err(ImageError::input("images", "specify exactly one of \"recipe\", \"oci\" and \"registry\""));
     };
     let path = existing(base_dir, &oci.path, "images: oci")?;
     key.text("oci").text(inputs.file(&oci::key_file(&path)?)?.as_str());
@@ -106,16 +104,16 @@ pub(crate) fn observe(
     let wanted = oci::Wanted { architecture: architecture().to_owned(), reference: oci.reference.clone() };
     Ok(Observed {
         step,
-        what: format!("take the image in {}", oci.path),
+        what: format!("import the image from {}", oci.path),
         argv: Vec::new(),
         inputs: key.digest(),
         way: Way::Archive { path, wanted, name: source.name.clone() },
     })
 }
 
-/// skopeo copying an image into the folder of a new layout.
+/// Returns the skopeo command that copies an image into a new OCI layout directory.
 fn pull(reference: &Reference, layout: &Path) -> Program {
-    // An image cannot be asked for by tag and digest at once; the digest says more.
+    // skopeo rejects a reference with both a tag and a digest, so use the digest.
     let asked = reference.names().pop().unwrap_or_default();
     let platform = ["--override-os", "linux", "--override-arch", architecture()];
     let copy = ["copy".to_owned(), "--quiet".to_owned(), format!("docker://{asked}")];
@@ -123,49 +121,48 @@ fn pull(reference: &Reference, layout: &Path) -> Program {
     SKOPEO.program().args(args).arg(format!("oci:{}", layout.display()))
 }
 
-/// Runs skopeo.
 fn run_pull(reference: &Reference, run: &Program, stopper: &Stopper) -> Result<()> {
     let (status, said) = stopper.run(run, |_| Ok(()), |_| ())?;
     if status.success() { Ok(()) } else { Err(not_pulled(reference, &String::from_utf8_lossy(&said))) }
 }
 
 impl Observed {
-    /// The image, if it is cached.
+    /// Returns the image if it is in the cache.
     pub fn known(&self, store: &Store) -> Option<ContainerImage> {
         let Way::Recipe(job) = &self.way else { return store.cached(&self.inputs) };
         let base: BaseParts = store.cached(&job.base_key)?;
         store.cached::<ContainerParts>(&job.rootfs_key(Some(&base))?).map(|parts| parts.image)
     }
 
-    /// Takes the image from an archive or a registry.
+    /// Imports the image from an archive or pulls it from a registry.
     fn make(&self, store: &Store, scratch: &Scratch, stopper: &Stopper) -> Result<ContainerImage> {
         let (path, wanted, names) = match &self.way {
             Way::Archive { path, wanted, name } => (path.clone(), wanted.clone(), full_names(name)),
             Way::Registry(reference) => {
                 let layout = scratch.path("pulled");
-                // skopeo keeps layers in its folder for temporary files.
+                // skopeo stages layers in TMPDIR.
                 run_pull(reference, &pull(reference, &layout).env("TMPDIR", scratch.dir()), stopper)?;
                 let wanted = oci::Wanted { architecture: architecture().to_owned(), reference: None };
                 (layout, wanted, reference.names())
             }
-            Way::Recipe(_) => unreachable!("a recipe is built"),
+            Way::Recipe(_) => unreachable!("recipes are built, not imported"),
         };
         let image = oci::image(&path, &wanted)?;
         let names = if names.is_empty() { full_names(&image.tags) } else { names };
         if names.is_empty() {
-            let why = "has no full name for its image (registry/name:tag): give it one with \"name\"";
+            let why = "the image has no fully qualified name (registry/name:tag); set one with \"name\"";
             return Err(ImageError::input(path.display().to_string(), why));
         }
         container::repack(store, scratch, image, names)
     }
 }
 
-/// Names that are whole, as runtimes keep them. A layout's own tags are often only `v1`.
+/// Returns the tags that are valid image references, in normalized form. Tags in a layout are often bare, such as `v1`.
 fn full_names<'a>(tags: impl IntoIterator<Item = &'a String>) -> Vec<String> {
     tags.into_iter().filter_map(|tag| Some(tag.parse::<Reference>().ok()?.to_string())).collect()
 }
 
-/// What a failure of skopeo means.
+/// Converts skopeo's stderr into an error.
 fn not_pulled(reference: &Reference, said: &str) -> ImageError {
     // `time="…" level=fatal msg="…"`
     let line = said.lines().rfind(|l| l.contains("level=fatal")).or(said.lines().last()).unwrap_or_default();
@@ -174,14 +171,16 @@ fn not_pulled(reference: &Reference, said: &str) -> ImageError {
     ImageError::Download { url: reference.to_string(), detail: message.replace("\\\"", "\""), missing }
 }
 
-/// The last part of a name or path, without tag, digest and extension: `pause` of `localhost/pause:1`.
+/// Returns the last component of a reference or path without its tag, digest or extension: `localhost/pause:1` gives
+/// `pause`.
 fn short_name(name: &str) -> String {
     let name = name.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     let name = name.split(['@', ':']).next().unwrap_or_default();
     name.strip_suffix(".tar").unwrap_or(name).to_owned()
 }
 
-/// The images, one after the other: a Go build takes all processors by itself. Also the keys they are cached by.
+/// Builds or imports the images, and returns them with their cache keys. They run sequentially, because a single Go
+/// build already uses all CPUs.
 pub(crate) fn make(steps: &Steps<'_>, observed: &[Observed]) -> Result<(Vec<ContainerImage>, Vec<Digest>)> {
     let (mut images, mut keys) = (Vec::new(), Vec::new());
     for source in observed {
@@ -203,7 +202,7 @@ pub(crate) fn make(steps: &Steps<'_>, observed: &[Observed]) -> Result<(Vec<Cont
     Ok((images, keys))
 }
 
-/// The file of each image, in the order in which they are listed.
+/// Returns a file name for each image. The names sort in the order of the list.
 fn files(prefix: &str, images: &[ContainerImage]) -> Vec<String> {
     let name = |(n, image): (usize, &ContainerImage)| {
         format!("{prefix}{n:02}-{}.tar", short_name(image.names.first().map_or("image", String::as_str)))
@@ -211,7 +210,7 @@ fn files(prefix: &str, images: &[ContainerImage]) -> Vec<String> {
     images.iter().enumerate().map(name).collect()
 }
 
-/// Key of the layer with these images.
+/// Returns the cache key of the layer that holds `images`.
 pub(crate) fn layer_key(prefix: &str, images: &[ContainerImage]) -> Digest {
     let mut key = Key::new("container-images-1");
     for (name, image) in files(prefix, images).iter().zip(images) {
@@ -220,7 +219,7 @@ pub(crate) fn layer_key(prefix: &str, images: &[ContainerImage]) -> Digest {
     key.digest()
 }
 
-/// The layer with all images. Their files' names begin with `prefix`.
+/// Packs the images into a layer. Their file names start with `prefix`.
 pub(crate) fn layer(steps: &Steps<'_>, prefix: &str, images: &[ContainerImage]) -> Result<Layer> {
     let key = layer_key(prefix, images);
     let blobs = |parts: &LayerParts| vec![parts.artifact.digest.clone()];
@@ -241,14 +240,11 @@ pub(crate) fn layer(steps: &Steps<'_>, prefix: &str, images: &[ContainerImage]) 
     Ok(Layer { name: LAYER.to_owned(), artifact, inputs: key })
 }
 
-/// The layer with these container images, for nodes that import them at boot: from the cache when nothing it depends on
-/// has changed, else made now.
+/// Builds a layer of container images for nodes to import at boot, or returns it from the cache. Also returns any
+/// warnings.
 ///
-/// Paths are relative to `base_dir`. The images lie beside those of the node's own image and are imported after them.
-/// `note` gets progress for people. Returns the layer and warnings for the user.
-///
-/// # Errors
-/// An image is missing, refused or cannot be pulled or built.
+/// Paths are relative to `base_dir`. Nodes import these images after the ones built into the node image. `note`
+/// receives progress messages.
 pub fn build_layer(
     store: &Store,
     images: &[ImageSource],

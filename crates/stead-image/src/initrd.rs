@@ -1,5 +1,5 @@
-//! The initrd: `stead-node` as `/init`, the modules that every node needs to reach its layers and disks, and their load
-//! order.
+//! Builds the initrd. It contains `stead-node` as `/init`, the kernel modules needed to mount layers and disks, and
+//! their load order.
 
 use crate::{
     cpio::{Archive, Node},
@@ -17,21 +17,24 @@ use std::{
 };
 use stead_model::drivers::Drivers;
 
-/// Modules without which a node in a VM finds neither its drives nor its layers. Each may also be built in.
+/// Modules that a VM node needs to find its drives and mount its layers. Each may be built into the kernel instead.
 pub const REQUIRED: [&str; 6] = ["virtio_pci", "virtio_blk", "virtio_net", "squashfs", "overlay", "loop"];
 
-/// Modules included when the kernel has them: virtio on microVMs, randomness, packet sockets for DHCP, and the data
-/// disk's ext4 with its checksums. btrfs is left out: it needs raid6 and xor, whose self-tests take seconds under
-/// emulation; a node loads it from its root when a disk needs it. button and evdev provide the power button: without
-/// them a VM ignores a request by ACPI to stop.
+/// Modules that are included if the kernel has them.
+///
+/// They cover virtio on microVMs, entropy, packet sockets for DHCP, ext4 with checksums for the data disk, and the ACPI
+/// power button (`button` and `evdev`), without which a VM ignores shutdown requests. btrfs is omitted because it
+/// depends on raid6 and xor, whose self-tests take seconds under emulation. A node loads it from the root filesystem if
+/// a disk needs it.
 pub const OPTIONAL: [&str; 8] =
     ["virtio_mmio", "virtio_rng", "af_packet", "crc32c_generic", "crc32c_intel", "ext4", "button", "evdev"];
 
-/// File in the initrd that lists the modules in load order, one absolute path a line.
+/// The file in the initrd that lists the modules in load order, one absolute path per line.
 pub const ORDER_FILE: &str = "modules.order.stead";
 
-/// Drivers by which a bare machine reaches its disks: folders of the kernel's tree, or beginnings of names. Those of Debian's kernel for
-/// clouds are only a few; `linux-image-amd64` has all. What else a machine has gets its drivers from the root.
+/// Path prefixes of the storage drivers for bare-metal machines. All other drivers are loaded from the root filesystem.
+///
+/// Debian's cloud kernel has only a few of these; `linux-image-amd64` has them all.
 const HARDWARE: [&str; 14] = [
     "kernel/drivers/ata/",
     "kernel/drivers/block/virtio_blk",
@@ -40,26 +43,24 @@ const HARDWARE: [&str; 14] = [
     "kernel/drivers/message/fusion/",
     "kernel/drivers/mmc/",
     "kernel/drivers/nvme/host/",
-    // NVMe drives of many Intel machines are behind it.
+    // Many Intel machines attach their NVMe drives through VMD.
     "kernel/drivers/pci/controller/vmd",
     "kernel/drivers/scsi/",
     "kernel/drivers/usb/host/",
     "kernel/drivers/usb/storage/",
     "kernel/drivers/virtio/",
-    // No device asks for the filesystem of CDs.
+    // No device alias triggers loading of the ISO 9660 filesystem.
     "kernel/fs/isofs/",
     "kernel/fs/nls/nls_utf8",
 ];
 
-/// The largest module after decompression, in bytes. The largest in use, for graphics, have about 20 MiB.
+/// Size limit for a decompressed module. The largest real ones, graphics drivers, are about 20 MiB.
 const MAX_MODULE_BYTES: u64 = 128 << 20;
 
-/// Builds the initrd's bytes.
+/// Builds the initrd.
 ///
-/// `modules` is the modules' layer (a squashfs) and the kernel's release; `extra` are the recipe's own modules.
-///
-/// # Errors
-/// The kernel lacks a module of the recipe (bad input).
+/// `modules` is the squashfs layer with the kernel's modules, and the kernel release. `extra` lists additional modules
+/// from the recipe; it is bad input if the kernel lacks one of them.
 pub(crate) fn build(
     scratch: &Scratch,
     stead_node: &[u8],
@@ -75,7 +76,7 @@ pub(crate) fn build(
     Ok(archive.to_bytes())
 }
 
-/// Everything except the modules.
+/// Returns the initrd without modules.
 fn skeleton(stead_node: &[u8]) -> Archive {
     let mut archive = Archive::default();
     for dir in ["dev", "proc", "sys", "run", "newroot"] {
@@ -107,7 +108,7 @@ fn add_modules(
         .load_order(required, OPTIONAL)
         .map_err(|e| ImageError::input("kernel.initrd_modules", format!("{e} (release {release})")))?;
     if order.is_empty() {
-        // All is built in. Asked for no file, unsquashfs would unpack every one.
+        // Everything is built in. With an empty file list, unsquashfs would extract the entire layer.
         archive.put(ORDER_FILE, 0o644, Node::File(Vec::new()));
         return Ok(());
     }
@@ -124,8 +125,8 @@ fn add_modules(
     Ok(())
 }
 
-/// A second archive for bare machines, which the kernel unpacks over the first one: drivers for disks, and the list by which the node
-/// finds those for its devices.
+/// Builds an additional archive for bare-metal machines, which the kernel unpacks over the initrd. It contains storage
+/// drivers and an index that maps devices to them.
 pub(crate) fn hardware(scratch: &Scratch, layer: &Path, release: &str) -> Result<Vec<u8>> {
     let prefix = format!("{}/{release}", crate::kernel::MODULES_DIR);
     let at = |file: &str| format!("{prefix}/{file}");
@@ -135,7 +136,7 @@ pub(crate) fn hardware(scratch: &Scratch, layer: &Path, release: &str) -> Result
         |name: &str| fs::read_to_string(lists.join(at(&format!("modules.{name}")))).unwrap_or_default();
     let index = ModuleIndex::parse(&text("dep"), &text("builtin"), &text("softdep"));
     let modules = index.below(&HARDWARE);
-    // Nothing is required, so nothing can be missing.
+    // With no required modules, this cannot fail.
     let order = |name| index.load_order([], [name]).unwrap_or_default();
     let wanted: BTreeSet<String> = modules.iter().copied().flat_map(order).collect();
     let mut archive = Archive::default();
@@ -158,7 +159,7 @@ pub(crate) fn hardware(scratch: &Scratch, layer: &Path, release: &str) -> Result
     Ok(archive.to_bytes())
 }
 
-/// Unpacks some files of a layer.
+/// Extracts the given files from a squashfs layer.
 fn extract(
     scratch: &Scratch,
     layer: &Path,
@@ -179,7 +180,7 @@ fn extract(
     Ok(dir)
 }
 
-/// A module's name and decompressed bytes.
+/// Decompresses a module. Returns its name without the compression suffix, and its contents.
 fn decompress(path: &Path, name: &str) -> Result<(String, Vec<u8>)> {
     let file = fs::File::open(path).at("open", path)?;
     let reader = crate::compression::decompressed(file).at("read", path)?;
@@ -187,7 +188,7 @@ fn decompress(path: &Path, name: &str) -> Result<(String, Vec<u8>)> {
     reader.take(MAX_MODULE_BYTES + 1).read_to_end(&mut bytes).at("decompress", path)?;
     if bytes.len() as u64 > MAX_MODULE_BYTES {
         return Err(ImageError::Damaged {
-            what: format!("module {name} has more than {MAX_MODULE_BYTES} bytes"),
+            what: format!("module {name} is larger than {MAX_MODULE_BYTES} bytes"),
         });
     }
     if !bytes.starts_with(b"\x7fELF") {

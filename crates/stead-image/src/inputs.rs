@@ -1,8 +1,7 @@
-//! Digests of a build's inputs, files and trees, without reading files again that have not changed according to stat(2).
+//! Hashes the files and directory trees that a build depends on, skipping files that stat(2) shows to be unchanged.
 //!
-//! A stored digest is used only when device, inode, size, modification and change time are all the same, and only when
-//! both times were well in the past when the file was read: otherwise a change within the clock's resolution would go
-//! unnoticed.
+//! A cached digest is reused only if device, inode, size, mtime and ctime all match. Digests of recently modified files
+//! are not cached, because a second change within the timestamp granularity would go unnoticed.
 
 use crate::{
     digest::{self, Key},
@@ -19,10 +18,10 @@ use std::{
 };
 use stead_model::Digest;
 
-/// Coarser than the time stamps of every file system in use (FAT: 2 s).
+/// Longer than the timestamp granularity of any common filesystem (2 s on FAT).
 const GRAIN: Duration = Duration::from_secs(3);
 
-/// A file's identity by stat(2); the change time cannot be set back by ordinary means.
+/// The stat(2) fields that identify a version of a file. Includes ctime, which users cannot set back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp(u64, u64, u64, i64, i64, i64, i64);
 
@@ -37,7 +36,7 @@ impl Stamp {
     }
 }
 
-/// Stored digests of one set of sources.
+/// A cache of file digests for one set of build inputs.
 #[derive(Debug)]
 pub struct Inputs {
     file: PathBuf,
@@ -59,12 +58,12 @@ impl Inputs {
         Self { file, tmp: store.dir().join("tmp"), known, seen: BTreeMap::new(), hashed: 0 }
     }
 
-    /// Digest of a file's contents.
+    /// Returns the digest of a regular file's contents.
     pub fn file(&mut self, path: &Path) -> Result<Digest> {
-        let meta = fs::metadata(path).at("look at", path)?;
-        // A device or a pipe may never end, and cannot be read a second time for the build.
+        let meta = fs::metadata(path).at("stat", path)?;
+        // A device or pipe may never reach EOF, and the build could not read it a second time.
         if !meta.is_file() {
-            return Err(ImageError::input(path.display().to_string(), "is not a regular file"));
+            return Err(ImageError::input(path.display().to_string(), "not a regular file"));
         }
         self.contents(path, &meta)
     }
@@ -87,7 +86,8 @@ impl Inputs {
         Ok(digest)
     }
 
-    /// Digest of a tree: names, kinds, permissions, link targets, contents, file capabilities, and owners if they are kept.
+    /// Returns the digest of a directory tree. It covers names, file types, modes, symlink targets, contents and file
+    /// capabilities, and owners if `keep_owners` is set.
     pub fn tree(&mut self, root: &Path, keep_owners: bool) -> Result<Digest> {
         let mut key = Key::new("tree-1");
         self.descend(root, Path::new(""), keep_owners, &mut key)?;
@@ -98,7 +98,7 @@ impl Inputs {
         let path = root.join(relative);
         let top = relative.as_os_str().is_empty();
         let meta = if top { fs::metadata(&path) } else { fs::symlink_metadata(&path) };
-        let meta = meta.at("look at", &path)?;
+        let meta = meta.at("stat", &path)?;
         key.part(relative.as_os_str().as_bytes()).number(meta.mode().into());
         if keep_owners {
             key.number(meta.uid().into()).number(meta.gid().into());
@@ -123,27 +123,27 @@ impl Inputs {
                 key.part(&value[..n]);
             }
         } else {
-            let why = "is a device node, a pipe or a socket, which an overlay must not contain";
+            let why = "device nodes, named pipes and sockets are not allowed in an overlay";
             return Err(ImageError::input(path.display().to_string(), why));
         }
         Ok(())
     }
 
-    /// Digest of a file or a tree, whichever exists.
+    /// Returns the digest of `path`, which may be a file or a directory.
     pub fn any(&mut self, path: &Path, keep_owners: bool) -> Result<Digest> {
-        if fs::metadata(path).at("look at", path)?.is_dir() {
+        if fs::metadata(path).at("stat", path)?.is_dir() {
             self.tree(path, keep_owners)
         } else {
             self.file(path)
         }
     }
 
-    /// How many files were read because no stored digest applied.
+    /// Returns the number of files that had to be read because of a cache miss.
     pub fn hashed(&self) -> u64 {
         self.hashed
     }
 
-    /// Stores the digests. A failure costs time, never correctness.
+    /// Saves the digests. Errors are ignored, since a lost cache only costs time.
     pub fn save(self) {
         if self.seen == self.known {
             return;
@@ -162,7 +162,7 @@ mod tests {
         os::unix::fs::PermissionsExt,
     };
 
-    /// Makes a file look as old as files in a real checkout.
+    /// Sets a file's mtime to an hour ago.
     fn age(path: &Path) {
         let old = SystemTime::now() - Duration::from_secs(3600);
         File::open(path).unwrap().set_times(FileTimes::new().set_modified(old)).unwrap();
@@ -188,12 +188,12 @@ mod tests {
         for (n, change) in changes.iter().enumerate() {
             change();
             let now = digest();
-            assert_ne!(now, last, "change {n} was not seen");
+            assert_ne!(now, last, "change {n} was not detected");
             last = now;
         }
     }
 
-    /// A file rewritten with the same size and its old modification time is noticed by its change time.
+    /// The ctime reveals a rewrite that preserves the size and the mtime.
     #[test]
     fn a_forged_modification_time_does_not_hide_a_change() {
         let dir = tempfile::tempdir().unwrap();
@@ -218,9 +218,9 @@ mod tests {
         let now = SystemTime::now();
         let secs = now.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() as i64;
         assert!(!Stamp(0, 0, 0, secs, 0, secs, 0).settled(now));
-        assert!(!Stamp(0, 0, 0, secs - 100, 0, secs, 0).settled(now), "the change time counts too");
+        assert!(!Stamp(0, 0, 0, secs - 100, 0, secs, 0).settled(now), "a recent ctime must prevent caching");
         assert!(Stamp(0, 0, 0, secs - 100, 0, secs - 100, 0).settled(now));
-        // A real file: the crate's own manifest was not written within the last seconds.
+        // The crate's Cargo.toml is old enough to be cached.
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml");

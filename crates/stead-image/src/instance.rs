@@ -1,4 +1,4 @@
-//! Images for system containers on Incus and LXD: a metadata tar and a root filesystem.
+//! Packs system container images for Incus and LXD, which consist of a metadata tar and a root filesystem.
 
 use crate::{
     error::{IoContext, Result},
@@ -13,17 +13,15 @@ use serde::{Deserialize, Serialize};
 use std::{fs::File, io, io::BufWriter};
 use stead_model::{Digest, Recipe, manifest::InstanceImage, recipe::Base};
 
-/// Result of packing an instance image.
+/// The cached result of packing an instance image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceParts {
-    /// The image.
     pub image: InstanceImage,
-    /// What the user should know about its contents.
+    /// Warnings about the image's contents.
     pub warnings: Vec<String>,
 }
 
 impl InstanceParts {
-    /// Digests of all its blobs.
     pub fn blobs(&self) -> Vec<Digest> {
         let i = &self.image;
         [Some(&i.metadata), Some(&i.rootfs), i.unified.as_ref()]
@@ -34,7 +32,7 @@ impl InstanceParts {
     }
 }
 
-/// The kernel's name of the architecture, which Incus and LXD use.
+/// Converts a Debian architecture name to the kernel's, which Incus and LXD use.
 fn machine(architecture: &str) -> &str {
     match architecture {
         "amd64" => "x86_64",
@@ -43,7 +41,7 @@ fn machine(architecture: &str) -> &str {
     }
 }
 
-/// `metadata.yaml`. JSON is YAML, and quotes what needs quoting.
+/// Returns the contents of `metadata.yaml`. It is written as JSON, which is valid YAML and takes care of quoting.
 pub fn metadata_yaml(recipe: &Recipe, architecture: &str) -> String {
     let (os, release) = match &recipe.base {
         Base::Debian(d) => ("Debian", d.suite.as_str()),
@@ -90,7 +88,7 @@ fn metadata_entries(recipe: &Recipe, architecture: &str) -> Vec<(Entry, Vec<u8>)
     ]
 }
 
-/// Packs metadata and root, and on request both in one tar.
+/// Packs the metadata and the root filesystem. With `unified`, also writes a single tarball that contains both.
 pub(crate) fn pack(
     store: &Store,
     scratch: &Scratch,
@@ -113,8 +111,9 @@ pub(crate) fn pack(
     warnings.extend(programs::missing_interpreters(&recipe.programs, programs, |path| Ok(merged.has(path)))?);
     let unified = if unified {
         let path = scratch.path("unified.tar.gz");
-        let file = BufWriter::new(File::create(&path).at("make", &path)?);
-        // gzip: every version of Incus and LXD reads it. flate2 writes no time into its header.
+        let file = BufWriter::new(File::create(&path).at("create", &path)?);
+        // Every version of Incus and LXD reads gzip. flate2 leaves the timestamp at zero, so the output is
+        // reproducible.
         let gzip = flate2::write::GzEncoder::new(file, flate2::Compression::fast());
         let mut meta = Writer::new(gzip, EPOCH, "");
         for (entry, data) in &entries {

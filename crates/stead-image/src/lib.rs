@@ -1,11 +1,10 @@
 //! Builds images from recipes into a content-addressed store.
 //!
-//! [`plan::plan`] observes and returns the steps of a build, [`build::build`] runs them, [`store::Store`] keeps the
-//! results. [`overlay::build_layer`] makes the layer of one overlay, for clusters that apply overlays at boot.
+//! [`plan()`] returns the steps of a build, [`build()`] runs them, and [`Store`] holds the results.
+//! [`overlay::build_layer`] builds the layer for a single overlay, for clusters that apply overlays at boot.
 //!
-//! Every tree (a bootstrapped Debian, a tar, OCI layers, a directory, a script's output) is a stream of checked entries
-//! ([`tarball`]) that goes into mksquashfs; nothing untrusted is ever unpacked on the builder's disk. The library reads
-//! neither the environment nor the home directory: everything comes in as arguments.
+//! Every file tree (a Debian bootstrap, a tar, OCI layers, a directory or a script's output) is streamed into
+//! mksquashfs as validated entries. Untrusted archives are never unpacked on the build host.
 
 pub(crate) mod apt;
 pub mod build;

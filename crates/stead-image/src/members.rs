@@ -1,8 +1,8 @@
-//! Reads the members of a tar: names and sizes after POSIX (pax) and GNU extensions, and sparse files in every form
-//! that GNU tar and libarchive write, with their holes filled.
+//! Parses the members of a tar archive, including pax and GNU extensions and every sparse format that GNU tar and
+//! libarchive write.
 //!
-//! Owns the format: a member as it was written, or an error that names it. [`crate::tarball`] decides which members an
-//! image may have. Bytes whose meaning tar programs disagree about are refused.
+//! This module handles only the file format; [`crate::tarball`] decides which members an image may contain. Constructs
+//! that tar implementations interpret differently are rejected.
 
 use crate::tarball::{TarError, refused};
 use std::{
@@ -12,55 +12,52 @@ use std::{
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
 const BLOCK_BYTES: u64 = 512;
-/// The most bytes of one extended header, long name or sparse map. Linux allows 64 KiB of attributes per file; a map of
-/// this size describes a file of about 300,000 pieces.
+/// Size limit for one extended header, long name or sparse map. Linux allows 64 KiB of extended attributes per file,
+/// and a sparse map of this size holds about 300,000 extents.
 const MAX_EXTENSION_BYTES: u64 = 8 << 20;
 
-/// The most bytes of an archive, headers and padding included: a few compressed bytes may expand to endless headers.
+/// Size limit for an archive, including headers and padding. A small compressed file could otherwise expand to endless
+/// headers.
 const MAX_ARCHIVE_BYTES: u64 = 64 << 30;
 
-/// A member: one file, directory or link of the archive.
+/// A file, directory or link in a tar archive.
 #[derive(Debug, Clone)]
 pub struct Member {
-    /// Its name as written, after extensions.
+    /// The path as stored, after applying pax and GNU long names.
     pub name: Vec<u8>,
-    /// The target of a link; empty for other members.
+    /// The link target, or empty if the member is not a link.
     pub link: Vec<u8>,
-    /// Its type, as written in the header.
     pub kind: EntryType,
-    /// Bytes of its contents, holes included.
+    /// Size of the contents in bytes, including holes.
     pub size: u64,
-    /// Mode bits.
     pub mode: u32,
-    /// Owner.
     pub uid: u64,
-    /// Group.
     pub gid: u64,
     /// Extended attributes as (name, value), unordered.
     pub xattrs: Vec<(String, Vec<u8>)>,
-    /// Where its bytes begin in the archive, when it is not sparse.
+    /// Offset of the contents in the archive. `None` for sparse files.
     pub offset: Option<u64>,
-    /// The stored pieces as (offset, length), in order; the rest is zeros.
+    /// The data extents as (offset, length), in order. The gaps are holes.
     pieces: VecDeque<(u64, u64)>,
 }
 
-/// Reads members one after another.
+/// A streaming reader of tar members.
 pub struct Members<R> {
     reader: R,
-    /// Bytes read so far.
+    /// Number of bytes read so far.
     at: u64,
-    /// Stored bytes of the current member not read yet.
+    /// Unread bytes of the current member.
     left: u64,
-    /// Zeros after them up to the next block.
+    /// Padding between the current member and the next block.
     padding: u64,
-    /// The member read last, for messages.
+    /// Name of the last member read, for error messages.
     last: Option<Vec<u8>>,
     global: Records,
-    /// The end marker was seen.
+    /// Whether the end-of-archive marker has been read.
     ended: bool,
 }
 
-/// Records of pax headers, in order.
+/// The records of pax headers, in order.
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 
 fn broken(what: impl Into<String>) -> TarError {
@@ -71,7 +68,7 @@ fn shown(name: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(&name[..name.len().min(300)]))
 }
 
-/// The last value of a key; an empty value removes earlier ones.
+/// Returns the last value of a pax key. An empty value unsets the key.
 fn value<'a>(records: &'a Records, key: &str) -> Option<&'a [u8]> {
     records.iter().rev().find(|(k, _)| k == key.as_bytes()).map(|(_, v)| &v[..]).filter(|v| !v.is_empty())
 }
@@ -84,16 +81,13 @@ fn decimal(bytes: &[u8]) -> Option<u64> {
 }
 
 impl<R: Read> Members<R> {
-    /// Reads the members of an uncompressed archive.
+    /// Creates a reader for an uncompressed archive.
     pub fn new(reader: R) -> Self {
         Self { reader, at: 0, left: 0, padding: 0, last: None, global: Vec::new(), ended: false }
     }
 
-    /// The next member; `None` at the end marker, or where the bytes end without one ([`Members::finish`] reports
-    /// which).
-    ///
-    /// # Errors
-    /// [`TarError::Read`], [`TarError::Broken`], or [`TarError::Refused`] with the member's name.
+    /// Returns the next member, or `None` at the end-of-archive marker or at EOF. Call [`Members::finish`] afterwards
+    /// to check that the marker was present.
     pub fn advance(&mut self) -> Result<Option<Member>, TarError> {
         let mut local: Option<Records> = None;
         let (mut long_name, mut long_link) = (None, None);
@@ -102,25 +96,25 @@ impl<R: Read> Members<R> {
             (self.left, self.padding) = (0, 0);
             let Some(header) = self.header()? else {
                 if local.is_some() || long_name.is_some() || long_link.is_some() {
-                    return Err(broken(format!("it ends in an extended header{}", self.after())));
+                    return Err(broken(format!("the archive ends in an extended header{}", self.after())));
                 }
                 return Ok(None);
             };
             let name = header.path_bytes().into_owned();
             let kind = header.entry_type();
-            let size = header.entry_size().map_err(|e| refused(&name, format!("has no size: {e}")))?;
+            let size = header.entry_size().map_err(|e| refused(&name, format!("has an invalid size: {e}")))?;
             match kind {
                 EntryType::XGlobalHeader => {
                     let records = self.extension(&name, size)?;
                     self.global.extend(parse_records(&name, &records)?);
                     if self.global.len() as u64 > MAX_EXTENSION_BYTES / BLOCK_BYTES {
-                        return Err(refused(&name, "is one global header too many"));
+                        return Err(refused(&name, "exceeds the limit on global pax records"));
                     }
                 }
                 EntryType::XHeader => {
                     let records = self.extension(&name, size)?;
                     if local.replace(parse_records(&name, &records)?).is_some() {
-                        return Err(refused(&name, "is a second extended header for one member"));
+                        return Err(refused(&name, "is a second extended header for the same member"));
                     }
                 }
                 EntryType::GNULongName | EntryType::GNULongLink => {
@@ -130,7 +124,7 @@ impl<R: Read> Members<R> {
                     }
                     let slot = if kind == EntryType::GNULongName { &mut long_name } else { &mut long_link };
                     if slot.replace(text).is_some() {
-                        return Err(refused(&name, "is a second long name for one member"));
+                        return Err(refused(&name, "is a second long name for the same member"));
                     }
                 }
                 _ => return self.member(&header, local.unwrap_or_default(), long_name, long_link).map(Some),
@@ -138,22 +132,22 @@ impl<R: Read> Members<R> {
         }
     }
 
-    /// A reader of the contents of the member that [`Members::advance`] returned last, to its full size.
+    /// Returns a reader for the contents of the member that [`Members::advance`] returned last. Holes read as zeros.
     pub fn contents<'a>(&'a mut self, member: &'a Member) -> Contents<'a, R> {
         Contents { members: self, size: member.size, at: 0, pieces: member.pieces.iter(), piece: None }
     }
 
-    /// Reads what follows the end marker. `sealed`: a digest covers the bytes, so a missing marker and bytes after it
-    /// are accepted as the archive's author left them.
+    /// Checks the end of the archive: the end marker must be present, followed only by zeros and by at most
+    /// `max_bytes`.
     ///
-    /// # Errors
-    /// The marker is missing, or bytes other than zeros or more than `max_bytes` follow it.
+    /// Set `sealed` if a digest covers the archive. Truncation is then ruled out, so a missing marker and trailing data
+    /// are accepted.
     pub fn finish(&mut self, sealed: bool, max_bytes: u64) -> Result<(), TarError> {
         if !self.ended && !sealed {
             return Err(broken(if self.at == 0 {
-                "it is empty".to_owned()
+                "the archive is empty".to_owned()
             } else {
-                format!("it has no end marker: it is truncated{}", self.after())
+                format!("the archive has no end marker and is truncated{}", self.after())
             }));
         }
         let mut buf = [0; 16 << 10];
@@ -165,20 +159,17 @@ impl<R: Read> Members<R> {
             }
             if !sealed && buf[..n].iter().any(|b| *b != 0) {
                 return Err(broken(
-                    "bytes follow its end marker: join archives with tar --concatenate, not with cat",
+                    "unexpected data after the end marker; join archives with tar --concatenate, not with cat",
                 ));
             }
             seen += n as u64;
             if seen > max_bytes {
-                return Err(TarError::TooLarge { what: "bytes after its end marker", limit: max_bytes });
+                return Err(TarError::TooLarge { what: "bytes after the end marker", limit: max_bytes });
             }
         }
     }
 
-    /// Reads and discards the rest, because the reader may still return errors.
-    ///
-    /// # Errors
-    /// The reader's.
+    /// Reads and discards the remaining input, so that errors such as a bad checksum surface.
     pub fn drain(&mut self, max_bytes: u64) -> io::Result<()> {
         io::copy(&mut self.reader.by_ref().take(max_bytes), &mut io::sink()).map(drop)
     }
@@ -187,14 +178,14 @@ impl<R: Read> Members<R> {
         self.last.as_ref().map_or(String::new(), |name| format!(" after entry {}", shown(name)))
     }
 
-    /// The next header block; `None` at the end.
+    /// Reads the next header block. Returns `None` at the end of the archive.
     fn header(&mut self) -> Result<Option<Header>, TarError> {
         if self.ended {
             return Ok(None);
         }
         if self.at > MAX_ARCHIVE_BYTES {
             return Err(TarError::TooLarge {
-                what: "bytes with headers and padding",
+                what: "bytes, including headers and padding",
                 limit: MAX_ARCHIVE_BYTES,
             });
         }
@@ -206,9 +197,9 @@ impl<R: Read> Members<R> {
         let bytes = header.as_bytes();
         if n < bytes.len() {
             return Err(broken(if self.last.is_none() && self.at < BLOCK_BYTES {
-                "it is not a tar".to_owned()
+                "not a tar archive".to_owned()
             } else {
-                format!("it is truncated{}", self.after())
+                format!("the archive is truncated{}", self.after())
             }));
         }
         if bytes.iter().all(|b| *b == 0) {
@@ -219,20 +210,20 @@ impl<R: Read> Members<R> {
         let rest = bytes.iter().enumerate().filter(|(at, _)| !field.contains(at)).map(|(_, b)| *b);
         let blanks = 8 * u32::from(b' ');
         let sum = rest.clone().map(u32::from).sum::<u32>() + blanks;
-        // Some old programs summed signed bytes.
+        // Some old tar implementations sum signed bytes.
         let signed = rest.map(|b| i64::from(b.cast_signed())).sum::<i64>() + i64::from(blanks);
         let said = header.cksum().ok();
         if said != Some(sum) && said.map(i64::from) != Some(signed) {
             return Err(broken(match &self.last {
-                None if self.at == BLOCK_BYTES => "it is not a tar".to_owned(),
-                None => "its first header is damaged".to_owned(),
-                Some(name) => format!("the header after entry {} is damaged", shown(name)),
+                None if self.at == BLOCK_BYTES => "not a tar archive".to_owned(),
+                None => "the first header is corrupt".to_owned(),
+                Some(name) => format!("the header after entry {} is corrupt", shown(name)),
             }));
         }
         Ok(Some(header))
     }
 
-    /// Fills `buf` as far as there are bytes.
+    /// Reads until `buf` is full or the input ends, and returns the number of bytes read.
     fn fill(&mut self, buf: &mut [u8]) -> Result<usize, TarError> {
         let mut n = 0;
         while n < buf.len() {
@@ -255,12 +246,12 @@ impl<R: Read> Members<R> {
 
     fn cut(&self) -> TarError {
         match &self.last {
-            Some(name) => broken(format!("it is truncated within entry {}", shown(name))),
-            None => broken("it is truncated within its first header"),
+            Some(name) => broken(format!("the archive is truncated within entry {}", shown(name))),
+            None => broken("the archive is truncated within its first header"),
         }
     }
 
-    /// Notes that a member's stored bytes come next.
+    /// Records that `size` bytes of member data follow.
     fn stored(&mut self, name: &[u8], size: u64) -> Result<(), TarError> {
         let whole = size
             .checked_next_multiple_of(BLOCK_BYTES)
@@ -269,10 +260,10 @@ impl<R: Read> Members<R> {
         Ok(())
     }
 
-    /// The bytes of an extension.
+    /// Reads the data of an extended header or long name.
     fn extension(&mut self, name: &[u8], size: u64) -> Result<Vec<u8>, TarError> {
         if size > MAX_EXTENSION_BYTES {
-            return Err(refused(name, format!("is an extended header of {size} bytes")));
+            return Err(refused(name, format!("is an extended header of {size} bytes, which exceeds the limit")));
         }
         self.stored(name, size)?;
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
@@ -290,10 +281,11 @@ impl<R: Read> Members<R> {
     ) -> Result<Member, TarError> {
         let old_name = header.path_bytes().into_owned();
         let said = |key: &str| value(&local, key).or_else(|| value(&self.global, key)).map(<[u8]>::to_vec);
-        // Programs disagree about which of two names is valid.
+        // Reject a GNU long name that conflicts with a pax name, because tar implementations disagree on which one
+        // wins.
         let one = |long: Option<Vec<u8>>, pax: Option<Vec<u8>>, what: &str| match (long, pax) {
             (Some(long), Some(pax)) if long != pax => {
-                Err(refused(&pax, format!("has two {what}: the other is {}", shown(&long))))
+                Err(refused(&pax, format!("has conflicting {what}: the other is {}", shown(&long))))
             }
             (long, pax) => Ok(pax.or(long)),
         };
@@ -307,12 +299,12 @@ impl<R: Read> Members<R> {
         };
         let number = |key: &str, field: io::Result<u64>| match said(key) {
             Some(text) => {
-                decimal(&text).ok_or_else(|| refused(&name, format!("has a {key} of {}", shown(&text))))
+                decimal(&text).ok_or_else(|| refused(&name, format!("has an invalid {key}: {}", shown(&text))))
             }
-            None => field.map_err(|e| refused(&name, format!("has no {key}: {e}"))),
+            None => field.map_err(|e| refused(&name, format!("has an invalid {key}: {e}"))),
         };
         let kind = header.entry_type();
-        // Links, directories and pipes have no contents, whatever size they state.
+        // Links, devices, directories and pipes have no contents, regardless of the size in the header.
         let bare = matches!(
             kind,
             EntryType::Link
@@ -324,7 +316,7 @@ impl<R: Read> Members<R> {
         );
         let size = if bare { 0 } else { number("size", header.entry_size())? };
         let (uid, gid) = (number("uid", header.uid())?, number("gid", header.gid())?);
-        let mode = header.mode().map_err(|e| refused(&name, format!("has no mode: {e}")))?;
+        let mode = header.mode().map_err(|e| refused(&name, format!("has an invalid mode: {e}")))?;
         let xattrs = self
             .global
             .iter()
@@ -352,23 +344,23 @@ impl<R: Read> Members<R> {
         Ok(member)
     }
 
-    /// Reads a sparse member's real size and the positions of its pieces.
+    /// Reads the real size and the extents of a sparse member.
     fn sparse(&mut self, header: &Header, local: &Records, member: &mut Member) -> Result<(), TarError> {
         let bad = |why: String| refused(&member.name, format!("is a sparse file {why}"));
         for key in ["SCHILY.realsize", "SUN.holesdata", "SCHILY.filetype"] {
             if value(local, key).is_some() {
-                return Err(bad(format!("in an unsupported form ({key})")));
+                return Err(bad(format!("in an unsupported format ({key})")));
             }
         }
         let pax = local.iter().any(|(key, _)| key.starts_with(b"GNU.sparse."));
         let (real, pieces) = if member.kind == EntryType::GNUSparse {
             if pax {
-                return Err(bad("in two forms at once".into()));
+                return Err(bad("with both GNU and pax sparse headers".into()));
             }
             let Some(gnu) = header.as_gnu() else {
-                return Err(bad("in an unsupported form (no GNU header)".into()));
+                return Err(bad("in an unsupported format (no GNU header)".into()));
             };
-            let real = gnu.real_size().map_err(|e| bad(format!("without a size: {e}")))?;
+            let real = gnu.real_size().map_err(|e| bad(format!("with an invalid size: {e}")))?;
             (real, self.old_map(gnu.sparse.iter(), gnu.is_extended(), &member.name)?)
         } else if pax {
             if !matches!(member.kind, EntryType::Regular | EntryType::Continuous) {
@@ -377,7 +369,7 @@ impl<R: Read> Members<R> {
             let number = |key: &str| match value(local, key) {
                 None => Ok(None),
                 Some(text) => {
-                    decimal(text).map(Some).ok_or_else(|| bad(format!("with a {key} of {}", shown(text))))
+                    decimal(text).map(Some).ok_or_else(|| bad(format!("with an invalid {key}: {}", shown(text))))
                 }
             };
             let version = (number("GNU.sparse.major")?, number("GNU.sparse.minor")?);
@@ -390,7 +382,7 @@ impl<R: Read> Members<R> {
             let map = match version {
                 (Some(1), Some(0)) => self.new_map(&member.name)?,
                 (None, None) | (Some(0), Some(0 | 1)) => {
-                    header_map(local).ok_or_else(|| bad("without a map of its pieces".into()))?
+                    header_map(local).ok_or_else(|| bad("without a map of its extents".into()))?
                 }
                 (major, minor) => {
                     let part = |n: Option<u64>| n.map_or("?".to_owned(), |n| n.to_string());
@@ -400,7 +392,7 @@ impl<R: Read> Members<R> {
             if let Some(count) = number("GNU.sparse.numblocks")?
                 && count != map.len() as u64
             {
-                return Err(bad(format!("with {} pieces where {count} are announced", map.len())));
+                return Err(bad(format!("with {} extents, but its header specifies {count}", map.len())));
             }
             (real, map)
         } else {
@@ -410,19 +402,20 @@ impl<R: Read> Members<R> {
         let mut stored = 0u64;
         for (number, (offset, length)) in pieces.iter().enumerate() {
             if *offset < end {
-                return Err(bad(format!("whose pieces overlap at {offset}")));
+                return Err(bad(format!("whose extents overlap at offset {offset}")));
             }
-            // GNU tar starts each piece in a new block, libarchive and others do not: the meaning is clear only where
-            // it makes no difference.
+            // GNU tar starts each extent in a new block, but libarchive and others do not. Accept only archives where
+            // both readings agree.
             if number > 0 && *length > 0 && !stored.is_multiple_of(BLOCK_BYTES) {
-                return Err(bad(format!("with a piece at {offset} that begins within a block")));
+                return Err(bad(format!("with an extent at offset {offset} that is not block-aligned in the archive")));
             }
-            end = offset.checked_add(*length).ok_or_else(|| bad("of impossible size".into()))?;
+            end = offset.checked_add(*length).ok_or_else(|| bad("with an impossible size".into()))?;
             stored = stored.saturating_add(*length);
         }
         if end > real || stored != self.left {
             return Err(bad(format!(
-                "of {real} bytes whose {stored} stored bytes end at {end}, with {} in the archive",
+                "with an inconsistent map: the file has {real} bytes, the extents total {stored} bytes and \
+                 end at offset {end}, and the archive stores {} bytes",
                 self.left
             )));
         }
@@ -431,7 +424,7 @@ impl<R: Read> Members<R> {
         Ok(())
     }
 
-    /// The map of GNU's old form: four pieces in the header, more in the blocks after it.
+    /// Reads an old GNU sparse map: four extents in the header, and more in the extension blocks after it.
     fn old_map<'a>(
         &mut self,
         first: impl Iterator<Item = &'a GnuSparseHeader>,
@@ -439,7 +432,7 @@ impl<R: Read> Members<R> {
         name: &[u8],
     ) -> Result<Vec<(u64, u64)>, TarError> {
         let piece = |p: &GnuSparseHeader| -> Result<(u64, u64), TarError> {
-            let bad = |e| refused(name, format!("is a sparse file with a map that cannot be read: {e}"));
+            let bad = |e| refused(name, format!("is a sparse file with an invalid map: {e}"));
             Ok((p.offset().map_err(bad)?, p.length().map_err(bad)?))
         };
         let mut map = first.filter(|p| !p.is_empty()).map(piece).collect::<Result<Vec<_>, _>>()?;
@@ -447,7 +440,7 @@ impl<R: Read> Members<R> {
         while more {
             blocks += 1;
             if blocks * BLOCK_BYTES > MAX_EXTENSION_BYTES {
-                return Err(refused(name, "is a sparse file of too many pieces"));
+                return Err(refused(name, "is a sparse file with too many extents"));
             }
             let mut block = GnuExtSparseHeader::new();
             if (self.fill(block.as_mut_bytes())? as u64) < BLOCK_BYTES {
@@ -461,18 +454,18 @@ impl<R: Read> Members<R> {
         Ok(map)
     }
 
-    /// The map of pax form 1.0: decimal numbers, one a line, before the contents, padded to a block.
+    /// Reads a pax 1.0 sparse map: one decimal number per line before the contents, padded to a block boundary.
     fn new_map(&mut self, name: &[u8]) -> Result<Vec<(u64, u64)>, TarError> {
-        let bad = || refused(name, "is a sparse file with a map that cannot be read");
+        let bad = || refused(name, "is a sparse file with an invalid map");
         let mut text = Vec::new();
         let mut from = 0;
         let mut numbers = Vec::new();
-        // The first number is the count of pieces, each of two numbers.
+        // The first number is the extent count. Each extent then takes two numbers.
         let mut wanted = 1u64;
         while (numbers.len() as u64) < wanted {
             let Some(length) = text[from..].iter().position(|b| *b == b'\n') else {
                 if text.len() as u64 >= MAX_EXTENSION_BYTES {
-                    return Err(refused(name, "is a sparse file of too many pieces"));
+                    return Err(refused(name, "is a sparse file with too many extents"));
                 }
                 let mut block = [0; BLOCK_BYTES as usize];
                 if self.left < BLOCK_BYTES {
@@ -496,7 +489,7 @@ impl<R: Read> Members<R> {
     }
 }
 
-/// The map of pax forms 0.0 (a record for each number, in order) and 0.1 (one record).
+/// Parses a pax 0.0 sparse map (one record per number) or a pax 0.1 map (a single record).
 fn header_map(local: &Records) -> Option<Vec<(u64, u64)>> {
     let numbers: Vec<u64> = if let Some(map) = value(local, "GNU.sparse.map") {
         map.split(|b| *b == b',').map(decimal).collect::<Option<_>>()?
@@ -519,12 +512,12 @@ fn header_map(local: &Records) -> Option<Vec<(u64, u64)>> {
     Some(numbers.chunks_exact(2).map(|pair| (pair[0], pair[1])).collect())
 }
 
-/// The records of a pax header: `LENGTH KEY=VALUE\n`, where the length counts the whole record.
+/// Parses pax records of the form `LENGTH KEY=VALUE\n`, where the length covers the entire record.
 fn parse_records(name: &[u8], mut bytes: &[u8]) -> Result<Records, TarError> {
-    let bad = || refused(name, "is an extended header that cannot be read");
+    let bad = || refused(name, "is a malformed extended header");
     let mut records = Vec::new();
     while !bytes.is_empty() {
-        // Some programs pad with zeros.
+        // Some tar implementations pad with zeros.
         if bytes.iter().all(|b| *b == 0) {
             break;
         }
@@ -541,7 +534,7 @@ fn parse_records(name: &[u8], mut bytes: &[u8]) -> Result<Records, TarError> {
     Ok(records)
 }
 
-/// A member's contents; holes are zeros.
+/// A reader for a member's contents. Holes read as zeros.
 pub struct Contents<'a, R> {
     members: &'a mut Members<R>,
     size: u64,
@@ -592,7 +585,7 @@ mod tests {
     use super::*;
     use std::{fs, os::unix::fs::FileExt, path::Path, process::Command};
 
-    /// Name and contents of every file that `members` returns.
+    /// Returns the name and contents of every regular file in the archive.
     fn files(archive: &[u8]) -> Result<Vec<(String, Vec<u8>)>, TarError> {
         let mut members = Members::new(archive);
         let mut out = Vec::new();
@@ -614,7 +607,7 @@ mod tests {
         Some(out.stdout)
     }
 
-    /// Files with holes in all places, written by every program in every form.
+    /// Covers leading, trailing and interior holes in every sparse format of GNU tar and bsdtar.
     #[test]
     fn sparse_files_come_out_as_they_were() {
         let dir = tempfile::tempdir().unwrap();
@@ -632,7 +625,7 @@ mod tests {
         make("t/hole-first", (1 << 20) + 5, &[(1 << 20, 5)]);
         make("t/hole-last", 2 << 20, &[(0, 4096)]);
         make("t/plain", 10_000, &[(0, 10_000)]);
-        // More pieces than the four of the old header and the 21 of the block after it.
+        // Use more extents than fit in the old GNU header (4) and its first extension block (21).
         let many: Vec<(u64, usize)> = (0..60).map(|n| (n * 65_536 + 4096, 4096)).collect();
         make(&format!("t/{}", "long-name-".repeat(15)), 60 << 16, &many);
         let expected: Vec<(String, Vec<u8>)> = {
@@ -666,14 +659,14 @@ mod tests {
                 "{program} {args:?}: {:?}",
                 found.iter().map(|f| &f.0).collect::<Vec<_>>()
             );
-            // An archive that stored the holes would prove nothing.
+            // Make sure that the archive really is sparse.
             assert!(archive.len() < 600_000, "{program} {args:?} wrote {} bytes", archive.len());
-            // Cut off anywhere: an error, never a file that is shorter.
+            // Truncation at any point must be an error, never a shorter file.
             let end = archive.iter().rposition(|b| *b != 0).unwrap();
             for cut in (1..end).step_by(509) {
                 assert!(
                     files(&archive[..cut]).is_err(),
-                    "{program} {args:?} was accepted, truncated at {cut}"
+                    "{program} {args:?}: an archive truncated at {cut} was accepted"
                 );
             }
         }
@@ -726,13 +719,13 @@ mod tests {
         );
         type Records<'a> = &'a [(&'a str, &'a str)];
         let cases: [(Records<'_>, Vec<u8>, &str); 12] = [
-            (&one, map("1\n1000\n4\n", b"abc"), "4 stored bytes end at 1004, with 3"),
-            (&one, map("1\n1998\n3\n", b"abc"), "of 2000 bytes whose 3 stored bytes end at 2001"),
-            (&one, map("2\n0\n1\n9\n2\n", b"abc"), "begins within a block"),
-            (&one, map("2\n1000\n0\n9\n3\n", b"abc"), "pieces overlap"),
-            (&one, map("1\n-1\n3\n", b"abc"), "map that cannot be read"),
-            (&one, map("99999999\n", b""), "map that cannot be read"),
-            (&one, map("9223372036854775808\n", b""), "map that cannot be read"),
+            (&one, map("1\n1000\n4\n", b"abc"), "total 4 bytes and end at offset 1004, and the archive stores 3"),
+            (&one, map("1\n1998\n3\n", b"abc"), "has 2000 bytes, the extents total 3 bytes and end at offset 2001"),
+            (&one, map("2\n0\n1\n9\n2\n", b"abc"), "not block-aligned"),
+            (&one, map("2\n1000\n0\n9\n3\n", b"abc"), "extents overlap"),
+            (&one, map("1\n-1\n3\n", b"abc"), "invalid map"),
+            (&one, map("99999999\n", b""), "invalid map"),
+            (&one, map("9223372036854775808\n", b""), "invalid map"),
             (&one[..3], map("1\n0\n3\n", b"abc"), "without its real size"),
             (
                 &[("GNU.sparse.major", "2"), ("GNU.sparse.minor", "0"), name, one[3]],
@@ -741,14 +734,14 @@ mod tests {
             ),
             (&[name, one[3]], vec![], "without a map"),
             (&[name, one[3], ("GNU.sparse.map", "0,1,2")], vec![1], "without a map"),
-            (&[("SCHILY.realsize", "9"), ("path", "dir/f")], vec![], "unsupported form (SCHILY.realsize)"),
+            (&[("SCHILY.realsize", "9"), ("path", "dir/f")], vec![], "unsupported format (SCHILY.realsize)"),
         ];
         for (records, data, expected) in cases {
             let e = files(&pax(records, &data)).unwrap_err().to_string();
             assert!(e.starts_with("entry \"dir/f\"") && e.contains(expected), "expected {expected}: {e}");
         }
         let e = files(&[block("d", b'S', b""), vec![0; 1024]].concat()).unwrap_err().to_string();
-        assert_eq!(e, "entry \"d\" is a sparse file in an unsupported form (no GNU header)");
+        assert_eq!(e, "entry \"d\" is a sparse file in an unsupported format (no GNU header)");
     }
 
     #[test]
@@ -756,7 +749,7 @@ mod tests {
         let long = "x/".repeat(200) + "f";
         let archive = pax(&[("path", &long), ("size", "3"), ("uid", "70000"), ("comment", "a=b")], b"abc");
         assert_eq!(files(&archive).unwrap(), [(long, b"abc".to_vec())]);
-        // The header's own size no longer applies to the member after it.
+        // The pax size overrides the size in the ustar header.
         let mut lying = pax(&[("size", "3")], b"");
         let at = lying.len() - 1024;
         lying.splice(at..at, {
@@ -766,9 +759,9 @@ mod tests {
         });
         assert_eq!(files(&lying).unwrap()[0].1, b"abc");
         for (records, expected) in [
-            (&[("size", "-3")][..], "has a size of \"-3\""),
+            (&[("size", "-3")][..], "has an invalid size: \"-3\""),
             (&[("size", "18446744073709551615")], "impossible size"),
-            (&[("uid", "root")], "has a uid of \"root\""),
+            (&[("uid", "root")], "has an invalid uid: \"root\""),
         ] {
             let e = files(&pax(records, b"abc")).unwrap_err().to_string();
             assert!(e.contains(expected), "{e}");
@@ -780,10 +773,10 @@ mod tests {
         ];
         assert_eq!(
             files(&two.concat()).unwrap_err().to_string(),
-            "entry \"a\" has two names: the other is \"b\""
+            "entry \"a\" has conflicting names: the other is \"b\""
         );
         let bad = [block("x", b'x', b"99 path=a\n"), block("c", b'0', b"")];
-        assert!(files(&bad.concat()).unwrap_err().to_string().contains("cannot be read"));
+        assert!(files(&bad.concat()).unwrap_err().to_string().contains("malformed extended header"));
     }
 
     #[test]
@@ -792,14 +785,14 @@ mod tests {
         let end = vec![0; 1024];
         assert_eq!(files(&[&one[..], &end].concat()).unwrap().len(), 1);
         let says = |bytes: &[u8]| files(bytes).unwrap_err().to_string();
-        assert_eq!(says(&[]), "it is empty");
-        assert_eq!(says(b"hello"), "it is not a tar");
-        assert_eq!(says(&[b'x'; 600]), "it is not a tar");
-        assert_eq!(says(&one), "it has no end marker: it is truncated after entry \"a\"");
-        assert_eq!(says(&one[..700]), "it is truncated within entry \"a\"");
-        assert_eq!(says(&[&one[..], &one[..100]].concat()), "it is truncated after entry \"a\"");
-        assert_eq!(says(&[&one[..], &[7; 512]].concat()), "the header after entry \"a\" is damaged");
-        assert!(says(&[&one[..], &end, &one].concat()).starts_with("bytes follow its end marker"));
+        assert_eq!(says(&[]), "the archive is empty");
+        assert_eq!(says(b"hello"), "not a tar archive");
+        assert_eq!(says(&[b'x'; 600]), "not a tar archive");
+        assert_eq!(says(&one), "the archive has no end marker and is truncated after entry \"a\"");
+        assert_eq!(says(&one[..700]), "the archive is truncated within entry \"a\"");
+        assert_eq!(says(&[&one[..], &one[..100]].concat()), "the archive is truncated after entry \"a\"");
+        assert_eq!(says(&[&one[..], &[7; 512]].concat()), "the header after entry \"a\" is corrupt");
+        assert!(says(&[&one[..], &end, &one].concat()).starts_with("unexpected data after the end marker"));
         assert!(says(&block("x", b'x', b"")).contains("ends in an extended header"));
     }
 }

@@ -1,6 +1,7 @@
-//! Merges several trees into one and writes it once: each path comes from the topmost source that has it.
+//! Merges several file trees into one stream of entries. Each path comes from the topmost source that has it.
 //!
-//! Two passes: the first reads every source and decides, the second reads them again and writes. Nothing is unpacked.
+//! The first pass reads all sources and resolves the paths. The second pass reads them again and writes the contents.
+//! Nothing is unpacked to disk.
 
 use crate::{
     compression::decompressed,
@@ -15,38 +16,31 @@ use std::{
     path::PathBuf,
 };
 
-/// A tree of files.
+/// A file tree to merge.
 #[derive(Debug, Clone)]
 pub enum Source {
-    /// A directory.
     Directory {
-        /// Where.
         path: PathBuf,
-        /// Whether numeric owners are kept; otherwise root owns everything.
+        /// Whether to preserve numeric owners. Otherwise everything is owned by root.
         keep_owners: bool,
     },
-    /// A tar, compressed or not.
+    /// A tar archive, optionally compressed.
     Tar {
-        /// Where.
         path: PathBuf,
-        /// Its offset and length within the file; `None` for the whole file.
+        /// Offset and length of the archive within the file, or `None` for the entire file.
         part: Option<(u64, u64)>,
-        /// For messages.
+        /// The name to show in error messages.
         name: String,
-        /// What it may contain.
         policy: TarPolicy,
     },
-    /// Entries with their contents.
+    /// Entries with their contents in memory.
     Memory(Vec<(Entry, Vec<u8>)>),
-    /// Entries with the files that have their contents; absent for what has none.
+    /// Entries with the path of a file that holds their contents, if they have any.
     Blobs(Vec<(Entry, Option<PathBuf>)>),
 }
 
 impl Source {
-    /// Passes each entry, checked by itself, to `each`.
-    ///
-    /// # Errors
-    /// It cannot be read or is refused; or an error of `each`.
+    /// Calls `each` for every entry. Entries are validated individually, not against each other.
     pub fn each(&self, each: &mut Each<'_>) -> Result<()> {
         match self {
             Self::Directory { path, keep_owners } => {
@@ -64,7 +58,7 @@ impl Source {
                 }
                 let reader = decompressed(file.take(len))
                     .map_err(|e| ImageError::Archive { archive: name.clone(), source: TarError::Read(e) })?;
-                // An error of `each` bypasses the tar reader, which can only return its own.
+                // The tar reader can only return its own error type, so pass the callback's error around it.
                 let mut failed = None;
                 let walked = tarball::walk(reader, policy, |entry, data| {
                     each(entry, data).map_err(|e| {
@@ -89,7 +83,7 @@ impl Source {
         }
     }
 
-    /// Its name, when it is an overlay.
+    /// Returns the source's name if it is an overlay.
     fn overlay(&self) -> Option<String> {
         match self {
             Self::Directory { .. } => Some(self.name()),
@@ -102,46 +96,48 @@ impl Source {
         match self {
             Self::Directory { path, .. } => path.display().to_string(),
             Self::Tar { name, .. } => name.clone(),
-            Self::Memory(_) => "files of the recipe".into(),
-            Self::Blobs(_) => "programs of the recipe".into(),
+            Self::Memory(_) => "the recipe's files".into(),
+            Self::Blobs(_) => "the recipe's programs".into(),
         }
     }
 }
 
-/// A chain of links longer than this is a loop, as for the kernel.
+/// Maximum length of a symlink chain. The kernel uses the same limit.
 const MAX_LINKS: usize = 40;
 
-/// What names refer to: a file with all its names, or a directory, link or pipe.
+/// A filesystem object, which may have several names through hard links.
 #[derive(Debug, Clone)]
 struct Inode {
     source: usize,
     ordinal: u64,
-    /// Never a hard link. Its path is the one it was read under.
+    /// Never a hard link. The path is the one from the source.
     entry: Entry,
 }
 
-/// A decided merge.
+/// The result of the first pass: which source provides each path.
 #[derive(Debug, Default)]
 pub struct Merged {
     inodes: Vec<Inode>,
-    /// Paths and their inodes: as on a disk, replacing or removing a path leaves the others alone.
+    /// Maps paths to inodes. As on a real filesystem, replacing or removing a path does not affect other links to the
+    /// inode.
     names: BTreeMap<Vec<u8>, usize>,
     warnings: Vec<String>,
 }
 
-/// State of the source that is being read.
+/// State for the source that is being merged.
 #[derive(Debug, Default)]
 struct Layer {
     number: usize,
-    /// Its name for messages, if it is an overlay.
+    /// The source's name for messages, if it is an overlay.
     overlay: Option<String>,
-    /// Paths that it added itself, without those it hides or resolves through.
+    /// Paths that this source added.
     own: BTreeSet<Vec<u8>>,
-    /// Files that its whiteouts hide, and those that it has for its hard links only: these may name both.
+    /// Files that have no visible path but can still be hard link targets: those hidden by this source's whiteouts, and
+    /// AUFS pseudo-links.
     hidden: BTreeMap<Vec<u8>, usize>,
 }
 
-/// Mode of a directory that a tar does not list: some are never 0755.
+/// Returns the mode for a directory that the archive implies but does not list.
 fn implied_mode(path: &[u8]) -> u32 {
     match path {
         b"tmp" | b"var/tmp" => 0o1777,
@@ -150,7 +146,8 @@ fn implied_mode(path: &[u8]) -> u32 {
     }
 }
 
-/// Directories of every root that all users may enter: an overlay over an unknown root could narrow them.
+/// World-accessible directories in any root filesystem. Used to warn about restrictive modes in an overlay when the
+/// base is not known.
 const COMMON_DIRECTORIES: [&str; 35] = [
     "boot",
     "dev",
@@ -189,16 +186,13 @@ const COMMON_DIRECTORIES: [&str; 35] = [
     "var/tmp",
 ];
 
-/// Every path above a path, from the top.
+/// Iterates over the ancestors of a path, outermost first.
 fn parents(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.iter().enumerate().filter(|(_, b)| **b == b'/').map(|(at, _)| &path[..at])
 }
 
 impl Merged {
-    /// Reads every source once and decides.
-    ///
-    /// # Errors
-    /// A source is refused or cannot be read.
+    /// Runs the first pass over `sources`, lowest first.
     pub fn of(sources: &[Source]) -> Result<Self> {
         let mut merged = Self::default();
         for (number, source) in sources.iter().enumerate() {
@@ -217,8 +211,8 @@ impl Merged {
                 ordinal += 1;
                 Ok(())
             })?;
-            // Whiteouts, in whatever order they come, concern lower sources alone, and what these have at a path: a link of
-            // this source must not lead them elsewhere.
+            // All whiteouts have been applied by now. They affect only lower sources, so symlinks from this source must
+            // not redirect them.
             for (at, entry) in entries {
                 merged.take(&mut layer, at, entry).map_err(refused)?;
             }
@@ -226,7 +220,7 @@ impl Merged {
         Ok(merged)
     }
 
-    /// Removes what a whiteout hides.
+    /// Removes the paths that a whiteout hides.
     fn hide(&mut self, layer: &mut Layer, entry: &Entry) -> Result<(), TarError> {
         let path = self.resolve(&entry.path)?;
         let gone = self.remove_below(&path, layer);
@@ -264,11 +258,11 @@ impl Merged {
             self.inodes.push(Inode { source: layer.number, ordinal, entry });
             self.inodes.len() - 1
         };
-        // A lower directory, listed or not, is replaced with its contents.
+        // A non-directory replaces a lower directory and all its contents.
         if self.inodes[inode].entry.kind != Kind::Directory {
             self.remove_below(&path, layer);
         }
-        // A lower file is replaced by the directory that this entry needs above it, listed or not.
+        // Create missing parent directories, replacing any lower file that is in the way.
         for parent in parents(&path) {
             match self.names.get(parent) {
                 Some(i) if self.inodes[*i].entry.kind == Kind::Directory => {}
@@ -280,7 +274,8 @@ impl Merged {
         Ok(())
     }
 
-    /// A warning if an overlay's directory shuts out users who could enter it before: the topmost mode applies.
+    /// Returns a warning if an overlay makes a directory less accessible. The mode from the topmost layer is the one
+    /// that applies.
     fn narrowed(&self, entry: &Entry, overlay: &str) -> Option<String> {
         let lower = self.names.get(&entry.path).map(|i| &self.inodes[*i].entry);
         let before = match lower {
@@ -291,14 +286,14 @@ impl Merged {
         };
         (before & !entry.mode & 0o055 != 0).then(|| {
             format!(
-                "/{} gets mode {:04o} from {overlay}, narrower than {before:04o}, which then applies to every user of the image",
+                "{overlay} restricts the mode of /{} from {before:04o} to {:04o}, which affects every user of the image",
                 entry.name(),
                 entry.mode
             )
         })
     }
 
-    /// Removes what lower sources have below a directory, and returns it.
+    /// Removes the entries that lower sources have under `dir`, and returns them.
     fn remove_below(&mut self, dir: &[u8], layer: &Layer) -> Vec<(Vec<u8>, usize)> {
         let below = if dir.is_empty() { Vec::new() } else { [dir, b"/"].concat() };
         let gone: Vec<Vec<u8>> = self
@@ -311,8 +306,8 @@ impl Merged {
         gone.into_iter().filter_map(|path| self.names.remove_entry(&path)).collect()
     }
 
-    /// A path after following the links of lower sources on the way, within the root: `bin/x` over a base where `bin`
-    /// is a link to `usr/bin` means `usr/bin/x`.
+    /// Resolves symlinks from lower sources in the parent components of `path`, without leaving the root. For example,
+    /// `bin/x` becomes `usr/bin/x` if the base links `bin` to `usr/bin`.
     fn resolve(&self, path: &[u8]) -> Result<Vec<u8>, TarError> {
         let mut path = path.to_vec();
         for _ in 0..MAX_LINKS {
@@ -328,19 +323,21 @@ impl Merged {
         }
         Err(TarError::Refused {
             entry: String::from_utf8_lossy(&path).into_owned(),
-            why: "is behind a loop of links".into(),
+            why: "is behind a symlink loop".into(),
         })
     }
 
-    /// The directory that a lower source's link at `path` leads to, or the path itself: an overlay adds to directories, and
-    /// does not replace the way to them. The layers of one image do.
+    /// Resolves `path` as a directory, following a lower source's symlink in the last component too.
+    ///
+    /// An overlay's directory merges into the symlink's target. In contrast, a directory in an image layer replaces the
+    /// symlink.
     fn directory(&self, path: &[u8]) -> Result<Vec<u8>, TarError> {
         let mut inside = self.resolve(&[path, b"/_"].concat())?;
         inside.truncate(inside.len().saturating_sub(2));
         Ok(inside)
     }
 
-    /// Whether there is something at an absolute path.
+    /// Returns whether an absolute path exists in the merged tree.
     pub fn has(&self, path: &str) -> bool {
         let clean: Vec<&str> = path.split('/').filter(|p| !p.is_empty() && *p != ".").collect();
         self.resolve(clean.join("/").as_bytes()).is_ok_and(|path| self.names.contains_key(&path))
@@ -352,11 +349,14 @@ impl Merged {
         self.names.insert(path.to_vec(), self.inodes.len() - 1);
     }
 
-    /// Writes the result: directories first, then everything else by source, then the further names of files. A file's
-    /// contents are written under the name it was read under or, if it lost that one, under its first name.
+    /// Runs the second pass, calling `put` for directories first, then for other entries in source order, and finally
+    /// for hard links.
+    ///
+    /// A file's contents are written under its original path, or under its first remaining name if that path was
+    /// replaced.
     ///
     /// # Errors
-    /// A source changed after the first pass, or an error of `put`.
+    /// Fails if a source changed since the first pass, or if `put` fails.
     pub fn write(
         &self,
         sources: &[Source],
@@ -400,16 +400,15 @@ impl Merged {
         if !others.is_empty() {
             return Err(changed(&sources[0]));
         }
-        // A hard link comes after every file it may name.
+        // Hard links go last, so that their targets already exist.
         links.values().try_for_each(|entry| put(entry, &mut io::empty()))
     }
 
-    /// Warnings for the user.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
 
-    /// Number of entries and bytes of contents.
+    /// Returns the number of entries and the total size of their contents.
     pub fn summary(&self) -> tarball::Summary {
         let inodes: BTreeSet<usize> = self.names.values().copied().collect();
         let bytes = |i: usize| if let Kind::File(len) = self.inodes[i].entry.kind { len } else { 0 };
@@ -421,11 +420,11 @@ fn changed(source: &Source) -> ImageError {
     ImageError::Io {
         operation: "pack",
         path: source.name().into(),
-        source: io::Error::other("it changed during the build; build again"),
+        source: io::Error::other("the source changed during the build; run the build again"),
     }
 }
 
-/// The path of `rest` below a link at `link` to `target`, lexically, never above the root.
+/// Lexically resolves `link/rest`, where `link` is a symlink to `target`. The result never escapes the root.
 fn join(link: &[u8], target: &[u8], rest: &[u8]) -> Vec<u8> {
     let mut parts: Vec<&[u8]> = Vec::new();
     if !target.starts_with(b"/") {
@@ -512,7 +511,7 @@ mod tests {
         let over = Source::Directory { path: dir.path().into(), keep_owners: false };
         let merged = written(&[base(), over]);
         assert_eq!(merged[merged.len() - 3..], ["srv -> data/srv", "data/srv/old: o", "data/srv/new: n"]);
-        // A later layer of the same image says what is there.
+        // A directory in an image layer replaces the symlink.
         let layer = Source::Memory(vec![special("srv", Kind::Directory), file("srv/new", "n")]);
         let replaced = written(&[base(), layer]);
         assert!(replaced.contains(&"srv/new: n".to_owned()), "{replaced:?}");
@@ -545,7 +544,7 @@ mod tests {
         }
         let emptied = vec![link("a", "usr"), special("a", Kind::Opaque)];
         assert!(written(&[base(), Source::Memory(emptied)]).contains(&"usr/bin/sh: kept".into()));
-        // A lower link makes way for a directory of the same name, whichever is listed first.
+        // A directory replaces a whited-out lower symlink, in either order.
         let base = || Source::Memory(vec![file("target/keep", "k"), link("link", "target")]);
         let over = [file("link/new", "n"), special("link", Kind::Whiteout)];
         for entries in [over.to_vec(), over.iter().rev().cloned().collect()] {
@@ -582,13 +581,13 @@ mod tests {
         let hard = |path: &str, target: &str| special(path, Kind::Hardlink(target.as_bytes().to_vec()));
         let base = || Source::Memory(vec![file("a", "old"), hard("b", "a"), hard("c", "b")]);
         let over = |entries| Source::Memory(entries);
-        // The name that was read is replaced: the contents go to the first remaining one.
+        // When the original path is replaced, the contents move to the first remaining name.
         assert_eq!(written(&[base(), over(vec![file("a", "new")])]), ["b: old", "a: new", "c = b"]);
         assert_eq!(written(&[base(), over(vec![file("b", "new")])]), ["a: old", "b: new", "c = a"]);
         assert_eq!(written(&[base(), over(vec![special("a", Kind::Whiteout)])]), ["b: old", "c = b"]);
         let all = ["a", "b", "c"].map(|n| special(n, Kind::Whiteout));
         assert_eq!(written(&[base(), over(all.to_vec())]), [""; 0]);
-        // Links to lower files that are replaced or removed, before or after.
+        // A new link to a lower file survives the replacement or removal of that file, in either order.
         assert_eq!(
             written(&[base(), over(vec![hard("d", "a"), file("a", "new")])]),
             ["b: old", "a: new", "c = b", "d = b"]
@@ -599,7 +598,7 @@ mod tests {
             let entries = [entries, rest.to_vec()].concat();
             assert_eq!(written(&[base(), over(entries)]), ["d: old"]);
         }
-        // Also within one archive; and a link to a link is another name of the same file.
+        // The same holds within one archive. A hard link to a symlink is another name for the symlink.
         assert_eq!(written(&[over(vec![file("a", "1"), hard("b", "a"), file("a", "2")])]), ["b: 1", "a: 2"]);
         assert_eq!(written(&[over(vec![link("s", "x"), hard("t", "s")])]), ["s -> x", "t = s"]);
         for (what, target) in [("nothing", "none"), ("a directory", "d"), ("what is replaced", "d/x")] {
@@ -629,11 +628,11 @@ mod tests {
         let warnings = |sources: &[Source]| Merged::of(sources).unwrap().warnings().to_vec();
         let says = |path: &str, mode: &str| {
             format!(
-                "/{path} gets mode {mode} from {name}, narrower than 0755, which then applies to every user of the image"
+                "{name} restricts the mode of /{path} from 0755 to {mode}, which affects every user of the image"
             )
         };
         assert_eq!(warnings(std::slice::from_ref(&over)), [says("etc", "0700"), says("srv", "0711")]);
-        // Over a known root, that root's directories count.
+        // If the base is known, compare against its modes.
         let base = Source::Memory(vec![
             (Entry::directory(b"etc", 0o700), Vec::new()),
             (Entry::directory(b"etc/app", 0o755), Vec::new()),

@@ -1,26 +1,26 @@
-//! Load order of kernel modules. Pure over the text of `modules.dep`, `modules.builtin` and `modules.softdep`.
+//! Computes the load order of kernel modules from `modules.dep`, `modules.builtin` and `modules.softdep`. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The modules of one kernel, from depmod's files.
+/// The modules of one kernel, as listed by depmod.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ModuleIndex {
-    /// Each module's file, relative to the modules' directory.
+    /// Maps a module name to its file, relative to the modules directory.
     files: BTreeMap<String, String>,
-    /// The files that each file needs, in load order.
+    /// Maps a module file to its dependencies, in load order.
     needs: BTreeMap<String, Vec<String>>,
     /// Names of modules built into the kernel.
     builtin: BTreeSet<String>,
-    /// Names of the modules that should be loaded before each module.
+    /// Maps a module name to its soft `pre:` dependencies.
     soft: BTreeMap<String, Vec<String>>,
 }
 
-/// A module that is neither a file nor built in.
+/// A required module is neither built in nor available as a file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the kernel has no module {0}")]
 pub struct NoModule(pub String);
 
-/// A module's name: its file's name without suffixes and with `_` for `-`.
+/// Returns the module name for a file path: the base name without suffixes, with `-` replaced by `_`.
 pub fn name_of(path: &str) -> String {
     let file = path.rsplit('/').next().unwrap_or(path);
     let stem = file.split(".ko").next().unwrap_or(file);
@@ -28,7 +28,7 @@ pub fn name_of(path: &str) -> String {
 }
 
 impl ModuleIndex {
-    /// Parses the text of `modules.dep`, `modules.builtin` and `modules.softdep`; empty for a missing file.
+    /// Parses `modules.dep`, `modules.builtin` and `modules.softdep`. Pass an empty string for a missing file.
     pub fn parse(dep: &str, builtin: &str, softdep: &str) -> Self {
         let mut index = Self::default();
         for line in dep.lines() {
@@ -51,11 +51,11 @@ impl ModuleIndex {
         index
     }
 
-    /// Files to load, each after its dependencies, for required modules and for optional ones. Built-in modules are
-    /// left out.
+    /// Returns the files to load for the given modules, each after its dependencies. Built-in modules and missing
+    /// optional modules are skipped.
     ///
     /// # Errors
-    /// [`NoModule`] for a missing required module.
+    /// Returns [`NoModule`] if a required module is missing.
     pub fn load_order<'a>(
         &self,
         required: impl IntoIterator<Item = &'a str>,
@@ -75,15 +75,15 @@ impl ModuleIndex {
         Ok(order)
     }
 
-    /// Names of the modules whose files are below one of these folders, or begin so.
+    /// Returns the names of the modules whose paths start with one of `prefixes`.
     pub fn below(&self, folders: &[&str]) -> Vec<&str> {
         let is_below = |file: &String| folders.iter().any(|folder| file.starts_with(folder));
         self.files.iter().filter(|(_, file)| is_below(file)).map(|(name, _)| name.as_str()).collect()
     }
 
     fn add(&self, name: &str, order: &mut Vec<String>, depth: u32) {
-        // A file takes precedence over a built-in module of the same name. Soft dependencies may be circular, hard ones
-        // are not; no real chain is nearly this deep.
+        // A module file takes precedence over a built-in module of the same name. The depth limit breaks cycles among
+        // soft dependencies; real chains are much shorter.
         let Some(file) = self.files.get(name).filter(|_| depth < 32) else { return };
         if order.contains(file) {
             return;
@@ -133,7 +133,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_need_comes_before(edges in proptest::collection::vec((1usize..12, 0usize..12), 0..30)) {
-            // Needs point to smaller numbers, as hard dependencies have no cycles.
+            // Dependencies point only to lower numbers, because hard dependencies have no cycles.
             let file = |i: usize| format!("kernel/m{i}.ko");
             let needs = |i: usize| edges.iter().filter(move |(a, b)| *a == i && b < a).map(|(_, b)| *b);
             let dep: String = (0..12).map(|i| {

@@ -1,8 +1,9 @@
-//! Reads OCI images: an image layout as a directory or tar, or an archive of `docker save`. Chooses the image and checks
-//! each of its layers against its digest before use.
+//! Reads images from an OCI layout (a directory or tar) or a `docker save` archive, and verifies each layer's digest
+//! before use.
 //!
-//! Choosing is pure ([`choose`]): an image matches the wanted platform when its configuration says so and its index
-//! does not contradict. If none or several match, the error lists the images that the layout has.
+//! [`choose`] selects the image without doing I/O. An image matches the requested platform if its configuration says so
+//! and its index entry does not contradict that. Unless exactly one image matches, the error lists the available
+//! images.
 
 use crate::{
     compression::{Compression, decompressed},
@@ -22,27 +23,25 @@ use std::{
 };
 use stead_model::{Digest, recipe::ContainerConfig};
 
-/// The largest index, manifest or configuration that is read, in bytes; the specification asks registries to accept 4
+/// Size limit for an index, manifest or configuration. The distribution specification requires registries to accept 4
 /// MiB.
 const MAX_JSON_BYTES: u64 = 4 << 20;
-/// The most layers of an image; Docker's limit is 127.
+/// Maximum number of layers in an image. Docker's limit is 127.
 const MAX_LAYERS: usize = 512;
-/// How deep indexes may be nested.
+/// Maximum nesting depth of indexes.
 const MAX_NESTING: u32 = 4;
-/// The most manifests that are read to find one.
+/// Maximum number of manifests to read while searching for an image.
 const MAX_MANIFESTS: u32 = 1000;
-/// The most files in an archive with a layout.
+/// Maximum number of files in a layout archive.
 const MAX_ARCHIVE_FILES: usize = 100_000;
-/// How many images a message lists.
+/// Maximum number of images to list in an error message.
 const SHOWN: usize = 12;
 
-/// Reference to an index, a manifest, a configuration or a layer.
+/// An OCI content descriptor, which references an index, manifest, configuration or layer.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
-    /// Digest of its bytes.
     pub digest: String,
-    /// Its size in bytes.
     pub size: u64,
     #[serde(default)]
     media_type: String,
@@ -54,22 +53,22 @@ pub struct Descriptor {
     artifact_type: Option<String>,
 }
 
-/// The platform of an image, in an index and in a configuration.
+/// The platform of an image, as given in an index or a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Platform {
-    /// `linux` and others.
+    /// For example `linux`.
     #[serde(default)]
     pub os: String,
-    /// `amd64` and others.
+    /// For example `amd64`.
     #[serde(default)]
     pub architecture: String,
-    /// `v8` and others; empty for the default variant.
+    /// For example `v8`. Empty for the default variant.
     #[serde(default)]
     pub variant: String,
 }
 
 impl Platform {
-    /// With Go's names, and without a variant that is the default.
+    /// Converts the names to Go's and drops the default variant.
     fn normal(&self) -> Self {
         let architecture = match self.architecture.to_ascii_lowercase().as_str() {
             "x86_64" | "x86-64" => "amd64".to_owned(),
@@ -106,7 +105,7 @@ struct Document {
     subject: Option<serde::de::IgnoredAny>,
 }
 
-/// The fields of an image's configuration that are used here.
+/// The fields of an image configuration that are needed to select an image.
 #[derive(Debug, Default, Deserialize)]
 struct Config {
     #[serde(flatten)]
@@ -121,56 +120,56 @@ struct RootFs {
     diff_ids: Vec<String>,
 }
 
-/// Go writes an empty list or map as `null`.
+/// Deserializes `null` as the default value, because Go encodes empty slices and maps that way.
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(value: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(value)?.unwrap_or_default())
 }
 
-/// An image in a layout.
+/// An image found in a layout.
 #[derive(Debug)]
 struct Offer {
-    /// Digest of its manifest (of its configuration, in Docker's archives).
+    /// Digest of the manifest, or of the configuration in a Docker archive.
     digest: String,
-    /// All its names: tags, its digest, and the digests of the indexes that contain it.
+    /// Every reference that selects this image: its tags, its digest, and the digests of enclosing indexes.
     names: BTreeSet<String>,
     tags: BTreeSet<String>,
-    /// The platform in the index.
+    /// The platform according to the index.
     indexed: Option<Platform>,
     config: Config,
     config_part: Part,
     layers: Vec<Part>,
 }
 
-/// The chosen image.
+/// The image that [`choose`] selected.
 #[derive(Debug)]
 pub struct Chosen {
-    /// Digest of its manifest (of its configuration, in Docker's archives).
+    /// Digest of the manifest, or of the configuration in a Docker archive.
     pub digest: String,
-    /// Its names: tags, or names in full.
+    /// Bare tags or fully qualified references.
     pub tags: BTreeSet<String>,
-    /// Its configuration.
     pub config: Part,
-    /// Digests of its plain layers, as its configuration has them; empty when that lists none.
+    /// Digests of the uncompressed layers, from the configuration. Empty if it lists none.
     pub diff_ids: Vec<String>,
-    /// Its layers, lowest first.
+    /// The layers, lowest first.
     pub layers: Vec<Part>,
 }
 
-/// A configuration or a layer.
+/// The location of a configuration or layer within a layout.
 #[derive(Debug, Clone)]
 pub enum Part {
-    /// A blob.
+    /// A blob in an OCI layout.
     Blob(Descriptor),
-    /// A file of a Docker archive, and the digest of its uncompressed bytes.
+    /// A file name in a Docker archive, and the digest of the file's uncompressed contents.
     File(String, String),
 }
 
 impl Offer {
-    /// Its platform; `Err` when index and configuration disagree or name none.
+    /// Returns the image's platform, or a description of the problem if it is missing or the index and configuration
+    /// disagree.
     fn platform(&self) -> Result<Platform, String> {
         let config = self.config.platform.normal();
         let Some(indexed) = self.indexed.as_ref().map(Platform::normal).filter(|p| !p.says_nothing()) else {
-            return if config.says_nothing() { Err("names no platform".into()) } else { Ok(config) };
+            return if config.says_nothing() { Err("no platform specified".into()) } else { Ok(config) };
         };
         if config.says_nothing() {
             return Ok(indexed);
@@ -180,7 +179,7 @@ impl Offer {
             || differ(&config.architecture, &indexed.architecture)
             || differ(&config.variant, &indexed.variant)
         {
-            return Err(format!("{config} by its configuration, {indexed} by its index"));
+            return Err(format!("{config} in the configuration, but {indexed} in the index"));
         }
         let or = |a: String, b: String| if a.is_empty() { b } else { a };
         Ok(Platform {
@@ -194,7 +193,7 @@ impl Offer {
         let platform = self.platform().map_or_else(|why| why, |p| p.to_string());
         let tags: Vec<String> = self.tags.iter().map(|t| format!("{t:?}")).collect();
         if tags.is_empty() {
-            // In full, because it is the image's only name.
+            // Show the full digest, because it is the only way to select this image.
             return format!("{} ({platform})", self.digest);
         }
         let digest: String = self.digest.chars().take(19).collect();
@@ -207,35 +206,35 @@ fn list(offers: &[Offer]) -> String {
     if offers.len() > SHOWN {
         shown.push(format!("and {} more", offers.len() - SHOWN));
     }
-    if shown.is_empty() { "no image at all".to_owned() } else { shown.join(", ") }
+    if shown.is_empty() { "none".to_owned() } else { shown.join(", ") }
 }
 
-/// Which image is wanted.
+/// Criteria for selecting one image from a layout.
 #[derive(Debug, Clone)]
 pub struct Wanted {
-    /// Go's name of the architecture; the operating system is Linux.
+    /// The architecture in Go's naming. The operating system is always Linux.
     pub architecture: String,
     /// A tag, or the digest of a manifest or index.
     pub reference: Option<String>,
 }
 
-/// Reads and verifies the JSON document of a descriptor; `None` if the layout does not have it.
+/// Reads and verifies the JSON document that a descriptor references. Returns `None` if the blob is missing.
 type ReadBlob<'a> = dyn Fn(&Descriptor) -> Result<Option<Vec<u8>>> + 'a;
 
-/// The matching image of an OCI index.
+/// Selects the matching image from an OCI index.
 ///
 /// # Errors
-/// A document is malformed, or none or several images match. The error does not have the layout's name.
+/// Fails if a document is malformed, or unless exactly one image matches. The error does not include the layout's path.
 pub fn choose(index: &[u8], wanted: &Wanted, read: &ReadBlob<'_>) -> Result<Chosen, ImageError> {
     let mut offers = Vec::new();
     let mut walk = Walk { read, left: Cell::new(MAX_MANIFESTS), absent: Vec::new() };
-    let document: Document = parse(index, "its index")?;
+    let document: Document = parse(index, "the index")?;
     let manifests = document.manifests.ok_or_else(|| bad("index.json lists no manifests"))?;
     walk.index(&manifests, &Found::default(), &mut offers)?;
     pick(offers, wanted).map_err(|e| match e {
         ImageError::Input { subject, why } if !walk.absent.is_empty() => ImageError::input(
             subject,
-            format!("{why}; it lists without having them: {}", walk.absent.join(", ")),
+            format!("{why}; listed in the index but missing from the layout: {}", walk.absent.join(", ")),
         ),
         other => other,
     })
@@ -250,17 +249,17 @@ fn missing(blob: &Descriptor) -> ImageError {
 }
 
 fn parse<T: DeserializeOwned>(json: &[u8], what: &str) -> Result<T> {
-    serde_json::from_slice(json).map_err(|e| bad(format!("{what} cannot be parsed: {e}")))
+    serde_json::from_slice(json).map_err(|e| bad(format!("cannot parse {what}: {e}")))
 }
 
 struct Walk<'a> {
     read: &'a ReadBlob<'a>,
     left: Cell<u32>,
-    /// What indexes list and the layout does not have: an export of one platform leaves the others out.
+    /// Manifests that an index lists but the layout lacks. A single-platform export omits the other platforms.
     absent: Vec<String>,
 }
 
-/// Where a manifest was found.
+/// The names and nesting depth that a manifest inherits from the indexes above it.
 #[derive(Debug, Clone, Default)]
 struct Found {
     names: BTreeSet<String>,
@@ -287,12 +286,12 @@ impl Walk<'_> {
             let left = self.left.get();
             self.left.set(
                 left.checked_sub(1)
-                    .ok_or_else(|| bad(format!("lists more than {MAX_MANIFESTS} manifests")))?,
+                    .ok_or_else(|| bad(format!("the layout lists more than {MAX_MANIFESTS} manifests")))?,
             );
             let mut found = above.clone();
             found.depth += 1;
             found.names.insert(descriptor.digest.clone());
-            // Only the layout's own index gives tags; a nested index names no image.
+            // Only the top-level index assigns tags.
             if above.depth == 0 {
                 for key in ["org.opencontainers.image.ref.name", "io.containerd.image.name"] {
                     found.tags.extend(descriptor.annotations.get(key).filter(|t| !t.is_empty()).cloned());
@@ -314,13 +313,13 @@ impl Walk<'_> {
         let document: Document = parse(&json, &what)?;
         let declared = [&descriptor.media_type, &document.media_type];
         let is = |types: &[&str]| declared.iter().any(|t| types.contains(&t.as_str()));
-        // A document that some programs read as an index and others as a manifest is meant to deceive.
+        // Reject a document that some tools would read as an index and others as a manifest (a type confusion attack).
         if document.manifests.is_some() && document.layers.is_some()
             || is(&INDEX_TYPES) && is(&MANIFEST_TYPES)
             || document.manifests.is_some() && is(&MANIFEST_TYPES)
             || document.layers.is_some() && is(&INDEX_TYPES)
         {
-            return Err(bad(format!("{what} is an index and a manifest at once")));
+            return Err(bad(format!("{what} is both an index and a manifest")));
         }
         if let Some(manifests) = &document.manifests {
             return self.index(manifests, &found, offers);
@@ -328,7 +327,7 @@ impl Walk<'_> {
         let (Some(layers), Some(config)) = (document.layers, document.config) else {
             return Err(bad(format!("{what} has no layers or no configuration")));
         };
-        // Signatures, attestations and charts have the form of an image without being one.
+        // Signatures, attestations and Helm charts use the manifest format but are not images.
         let no_image = is_other_artifact(document.artifact_type.as_deref())
             || document.subject.is_some()
             || !(config.media_type.is_empty() || CONFIG_TYPES.contains(&config.media_type.as_str()))
@@ -351,12 +350,12 @@ impl Walk<'_> {
     }
 }
 
-/// Whether this is the type of something other than an image, which needs none.
+/// Returns whether an `artifactType` marks something other than a container image.
 fn is_other_artifact(kind: Option<&str>) -> bool {
     kind.is_some_and(|t| !t.is_empty() && !CONFIG_TYPES.contains(&t))
 }
 
-/// Whether a descriptor refers to metadata about an image rather than to an image.
+/// Returns whether a descriptor references metadata about an image, such as an attestation.
 fn is_attachment(descriptor: &Descriptor) -> bool {
     let known = |t: &str| t.is_empty() || INDEX_TYPES.contains(&t) || MANIFEST_TYPES.contains(&t);
     descriptor.annotations.contains_key("vnd.docker.reference.type")
@@ -365,9 +364,9 @@ fn is_attachment(descriptor: &Descriptor) -> bool {
         || !known(&descriptor.media_type)
 }
 
-/// The only offer that matches.
+/// Returns the single candidate that matches the selector.
 fn pick(mut offers: Vec<Offer>, wanted: &Wanted) -> Result<Chosen> {
-    // Several names of one image are one image.
+    // Merge entries that are different names for the same image.
     let mut seen: Vec<Offer> = Vec::new();
     for offer in offers.drain(..) {
         let same = |o: &&mut Offer| o.digest == offer.digest && o.indexed == offer.indexed;
@@ -385,12 +384,12 @@ fn pick(mut offers: Vec<Offer>, wanted: &Wanted) -> Result<Chosen> {
     if let Some(reference) = &wanted.reference {
         seen.retain(|o| o.names.contains(reference));
         if seen.is_empty() {
-            return Err(bad(format!("has no image {reference:?}; it has {everything}")));
+            return Err(bad(format!("image {reference:?} not found; available images: {everything}")));
         }
     }
     let named = list(&seen);
     seen.retain(|offer| {
-        // An image for a later processor generation matches only when its digest is given.
+        // A non-default CPU variant, such as amd64/v3, matches only when selected by digest.
         let by_digest = wanted.reference.as_ref() == Some(&offer.digest);
         offer.platform().is_ok_and(|p| {
             let p = if by_digest { Platform { variant: String::new(), ..p } } else { p };
@@ -399,23 +398,23 @@ fn pick(mut offers: Vec<Offer>, wanted: &Wanted) -> Result<Chosen> {
     });
     let chosen = match (seen.pop(), seen.is_empty()) {
         (Some(only), true) => only,
-        (None, _) => return Err(bad(format!("has no image for {platform}; it has {named}"))),
+        (None, _) => return Err(bad(format!("no image for {platform}; available images: {named}"))),
         (Some(last), false) => {
             seen.push(last);
             let count = seen.len();
             return Err(bad(format!(
-                "has {count} images for {platform}; choose one with \"ref\", a tag or a digest: {}",
+                "found {count} images for {platform}; set \"ref\" to the tag or digest of one of them: {}",
                 list(&seen)
             )));
         }
     };
     let (layers, ids) = (chosen.layers.len(), chosen.config.rootfs.diff_ids.len());
     if layers == 0 || layers > MAX_LAYERS {
-        return Err(bad(format!("image {}: has {layers} layers, not 1 to {MAX_LAYERS}", chosen.shown())));
+        return Err(bad(format!("image {} has {layers} layers, expected 1 to {MAX_LAYERS}", chosen.shown())));
     }
     if ids != 0 && ids != layers {
         return Err(bad(format!(
-            "image {}: its manifest has {layers} layers, its configuration {ids}",
+            "image {} has {layers} layers in its manifest but {ids} in its configuration",
             chosen.shown()
         )));
     }
@@ -428,7 +427,7 @@ fn pick(mut offers: Vec<Offer>, wanted: &Wanted) -> Result<Chosen> {
     })
 }
 
-/// One image in an archive of `docker save`.
+/// An entry in the `manifest.json` of a `docker save` archive.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Saved {
@@ -439,10 +438,7 @@ struct Saved {
     layers: Vec<String>,
 }
 
-/// The matching image in a Docker archive's `manifest.json`.
-///
-/// # Errors
-/// As [`choose`].
+/// Like [`choose`], for the `manifest.json` of a `docker save` archive.
 pub fn choose_saved(
     manifest: &[u8],
     wanted: &Wanted,
@@ -450,16 +446,16 @@ pub fn choose_saved(
 ) -> Result<Chosen> {
     let saved: Vec<Saved> = parse(manifest, "manifest.json")?;
     if saved.len() > MAX_MANIFESTS as usize {
-        return Err(bad(format!("lists more than {MAX_MANIFESTS} images")));
+        return Err(bad(format!("manifest.json lists more than {MAX_MANIFESTS} images")));
     }
     let mut offers = Vec::new();
     for image in saved {
         let json = read(&image.config)?;
         let config: Config = parse(&json, &image.config)?;
         let ids = &config.rootfs.diff_ids;
-        // The layers have no other digests.
+        // The diff IDs are the only digests that a Docker archive has for its layers.
         if ids.len() != image.layers.len() {
-            let counts = format!("{} layers, {} in its configuration", image.layers.len(), ids.len());
+            let counts = format!("{} layers in manifest.json but {} in the configuration", image.layers.len(), ids.len());
             return Err(bad(format!("{}: {counts}", image.config)));
         }
         let tags: BTreeSet<String> = image.repo_tags.into_iter().collect();
@@ -483,31 +479,29 @@ pub fn choose_saved(
     pick(offers, wanted)
 }
 
-/// The files of a layout: a directory, or an archive with the offset and length of each file.
+/// An image layout: a directory, or an archive indexed by the offset and length of each file.
 pub(crate) enum Layout {
     Folder(PathBuf),
     Archive { path: PathBuf, files: BTreeMap<String, (u64, u64)>, links: BTreeMap<String, String> },
 }
 
-/// The file of a layout that refers to all others by digest.
-///
-/// # Errors
-/// There is none.
+/// Returns the file whose hash identifies a layout: the archive itself, or the directory's `index.json` or
+/// `manifest.json`.
 pub fn key_file(path: &Path) -> Result<PathBuf> {
     if path.is_file() {
         return Ok(path.to_owned());
     }
     let found = ["index.json", "manifest.json"].map(|name| path.join(name)).into_iter().find(|f| f.exists());
     found.ok_or_else(|| {
-        let why = "has neither index.json nor manifest.json: not an OCI image layout";
+        let why = "not an OCI image layout: found neither index.json nor manifest.json";
         ImageError::input(path.display().to_string(), why)
     })
 }
 
-/// The layers of the matching image, lowest first, with verified digests.
+/// Returns the layers of the matching image, lowest first, after verifying their digests.
 ///
 /// # Errors
-/// A file is missing or malformed or does not match its digest; or none or several images match.
+/// Fails if a file is missing, malformed or does not match its digest, or unless exactly one image matches.
 pub fn layers(path: &Path, wanted: &Wanted) -> Result<Vec<Source>> {
     named(path, || {
         let layout = Layout::open(path)?;
@@ -516,15 +510,12 @@ pub fn layers(path: &Path, wanted: &Wanted) -> Result<Vec<Source>> {
     })
 }
 
-/// How a runtime would start the matching image. Its names are not among that.
-///
-/// # Errors
-/// As [`layers`].
+/// Returns the runtime configuration of the matching image. `names` is left empty.
 pub fn config(path: &Path, wanted: &Wanted) -> Result<ContainerConfig> {
     named(path, || {
         let layout = Layout::open(path)?;
         let chosen = layout.choose(wanted)?;
-        let Runtime { config } = parse(&layout.config(&chosen)?, "its configuration")?;
+        let Runtime { config } = parse(&layout.config(&chosen)?, "the image configuration")?;
         let set = |text: String| Some(text).filter(|text| !text.is_empty());
         let pair =
             |text: String| text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -540,7 +531,7 @@ pub fn config(path: &Path, wanted: &Wanted) -> Result<ContainerConfig> {
     })
 }
 
-/// The part of an image's configuration that is for runtimes.
+/// The runtime section of an image configuration.
 #[derive(Deserialize)]
 struct Runtime {
     #[serde(default, deserialize_with = "or_default")]
@@ -564,17 +555,17 @@ struct RuntimeConfig {
     stop_signal: String,
 }
 
-/// An image with everything that a runtime needs.
+/// An image's configuration and verified layers.
 pub(crate) struct Whole {
-    /// Its names: tags, or names in full.
+    /// Bare tags or fully qualified references.
     pub tags: BTreeSet<String>,
-    /// Its configuration, as it was written.
+    /// The configuration, byte for byte.
     pub config: Vec<u8>,
-    /// Its layers, lowest first, and the digests of their plain bytes.
+    /// The layers with their diff IDs, lowest first.
     pub layers: Vec<(LayerFile, Digest)>,
 }
 
-/// A layer: a tar, compressed or not, in a part of a file.
+/// A layer tar, optionally compressed, at an offset and length within a file.
 pub(crate) struct LayerFile {
     name: String,
     path: PathBuf,
@@ -586,24 +577,21 @@ impl LayerFile {
         Source::Tar { path: self.path, part: Some(self.part), name: self.name, policy: TarPolicy::OCI }
     }
 
-    /// Its plain bytes.
+    /// Returns a reader for the uncompressed tar.
     pub fn plain(&self) -> Result<Box<dyn Read>> {
-        let broken = |e| bad(format!("{} cannot be read: {e}", self.name));
+        let broken = |e| bad(format!("cannot read {}: {e}", self.name));
         decompressed(part(&self.path, self.part.0, self.part.1)?).map_err(broken)
     }
 }
 
-/// The matching image, with verified digests.
-///
-/// # Errors
-/// As [`layers`]; or its configuration does not list its layers.
+/// Returns the matching image after verifying its digests. Fails if its configuration does not list the diff IDs.
 pub(crate) fn image(path: &Path, wanted: &Wanted) -> Result<Whole> {
     named(path, || {
         let layout = Layout::open(path)?;
         let chosen = layout.choose(wanted)?;
         let config = layout.config(&chosen)?;
         if chosen.diff_ids.len() != chosen.layers.len() {
-            return Err(bad("has an image whose configuration does not list its layers"));
+            return Err(bad("the image configuration does not list the layers' diff IDs"));
         }
         let layer = |(layer, id): (&Part, &String)| Ok((layout.layer(layer)?, id.parse().map_err(bad)?));
         let layers = chosen.layers.iter().zip(&chosen.diff_ids).map(layer).collect::<Result<_>>()?;
@@ -611,48 +599,43 @@ pub(crate) fn image(path: &Path, wanted: &Wanted) -> Result<Whole> {
     })
 }
 
-/// An image as its layout has it, to be copied byte for byte.
+/// An image's manifest and blobs exactly as stored, for pushing to a registry.
 #[derive(Debug)]
 pub struct Packed {
-    /// Its manifest.
     pub manifest: Vec<u8>,
-    /// What kind of manifest that is.
+    /// The media type of the manifest.
     pub media_type: String,
     /// The manifest's digest.
     pub digest: Digest,
-    /// Its configuration and layers, each once.
+    /// The configuration and the layers, without duplicates.
     pub blobs: Vec<Blob>,
 }
 
-/// A part of a file with a digest, which is not verified.
+/// A blob's location within a file. Its digest has not been verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Blob {
-    /// The digest that it should have.
+    /// The expected digest.
     pub digest: Digest,
-    /// Its size in bytes.
     pub size: u64,
-    /// The file.
     pub path: PathBuf,
-    /// Where in the file it begins, in bytes.
+    /// Offset of the blob in the file, in bytes.
     pub offset: u64,
 }
 
-/// The matching image, as it is.
-///
-/// # Errors
-/// As [`layers`]; or it is an archive without a layout, as old `docker save` wrote them.
+/// Returns the matching image exactly as stored. Fails for legacy `docker save` archives, which have no OCI layout.
 pub fn packed(path: &Path, wanted: &Wanted) -> Result<Packed> {
     named(path, || {
         let layout = Layout::open(path)?;
         if layout.read("index.json")?.is_none() && layout.read("manifest.json")?.is_some() {
             return Err(bad(
-                "has no OCI layout, only what `docker save` wrote: `skopeo copy docker-archive:FILE docker://…` sends it",
+                "this is a legacy `docker save` archive without an OCI layout; push it with `skopeo copy \
+                 docker-archive:FILE docker://…`",
             ));
         }
         let digest: Digest = layout.choose(wanted)?.digest.parse().map_err(bad)?;
         let name = format!("blobs/sha256/{}", digest.hex());
         let manifest = layout.read(&name)?.ok_or_else(|| bad(format!("{name} is missing")))?;
-        let document: Document = parse(&manifest, "its manifest")?;
+        let document: Document = parse(&manifest, "the manifest")?;
         let mut blobs: Vec<Blob> = Vec::new();
         for part in document.config.iter().chain(document.layers.iter().flatten()) {
             let (digest, path, offset, size) = layout.located(part)?.ok_or_else(|| missing(part))?;
@@ -667,7 +650,7 @@ pub fn packed(path: &Path, wanted: &Wanted) -> Result<Packed> {
     })
 }
 
-/// Errors about the layout with its path.
+/// Runs `read` and adds the layout's path to its errors.
 pub(crate) fn named<T>(path: &Path, read: impl FnOnce() -> Result<T>) -> Result<T> {
     read().map_err(|e| match e {
         ImageError::Input { subject, why } if subject == "layout" => {
@@ -678,7 +661,7 @@ pub(crate) fn named<T>(path: &Path, read: impl FnOnce() -> Result<T>) -> Result<
 }
 
 impl Layout {
-    /// The configuration of an image, as it was written.
+    /// Returns an image's configuration, byte for byte.
     fn config(&self, image: &Chosen) -> Result<Vec<u8>> {
         match &image.config {
             Part::Blob(descriptor) => self.blob(descriptor)?.ok_or_else(|| missing(descriptor)),
@@ -686,7 +669,7 @@ impl Layout {
         }
     }
 
-    /// Opens a folder or reads the table of an archive.
+    /// Opens a layout directory, or indexes a layout archive.
     pub(crate) fn open(path: &Path) -> Result<Self> {
         if path.is_dir() {
             return Ok(Self::Folder(path.to_owned()));
@@ -696,7 +679,7 @@ impl Layout {
         let mut magic = [0; 6];
         let n = file.read(&mut magic).at("read", path)?;
         if Compression::of(&magic[..n]) != Compression::Plain {
-            return Err(ImageError::input(shown, "is a compressed archive; decompress it first"));
+            return Err(ImageError::input(shown, "the archive is compressed; decompress it first"));
         }
         file.seek(SeekFrom::Start(0)).at("read", path)?;
         let mut members = Members::new(BufReader::with_capacity(256 << 10, file));
@@ -709,35 +692,35 @@ impl Layout {
                 files.insert(name, (offset, member.size));
             } else if !member.link.is_empty() {
                 let target = String::from_utf8_lossy(&member.link);
-                // A hard link names a member of the archive, a symbolic one what is beside it.
+                // A hard link's target is relative to the archive root, and a symlink's to its own directory.
                 let from = if member.kind.is_hard_link() { "" } else { &name };
                 links.insert(name.clone(), beside(from, &target));
             }
             if files.len() + links.len() > MAX_ARCHIVE_FILES {
-                return Err(ImageError::input(shown, format!("has more than {MAX_ARCHIVE_FILES} files")));
+                return Err(ImageError::input(shown, format!("the archive has more than {MAX_ARCHIVE_FILES} files")));
             }
         }
         members.finish(false, MAX_JSON_BYTES).map_err(refused)?;
         Ok(Self::Archive { path: path.to_owned(), files, links })
     }
 
-    /// Writes the files of an archive into a folder.
+    /// Extracts a layout archive into a directory.
     pub(crate) fn unpack(&self, to: &Path) -> Result<()> {
         let Self::Archive { path: archive, files, .. } = self else {
-            return Err(bad("is a folder already"));
+            return Err(bad("the layout is already a directory"));
         };
         for (name, (offset, len)) in files {
             harmless(name)?;
             let path = to.join(name);
             let folder = path.parent().unwrap_or(to);
-            fs::create_dir_all(folder).at("make", folder)?;
-            let mut file = File::create(&path).at("make", &path)?;
+            fs::create_dir_all(folder).at("create", folder)?;
+            let mut file = File::create(&path).at("create", &path)?;
             std::io::copy(&mut part(archive, *offset, *len)?, &mut file).at("write", &path)?;
         }
         Ok(())
     }
 
-    /// Location of a file of the layout: a file, and offset and length within it.
+    /// Returns the (path, offset, length) of a file in the layout.
     fn find(&self, name: &str) -> Result<Option<(PathBuf, u64, u64)>> {
         match self {
             Self::Folder(dir) => {
@@ -746,11 +729,11 @@ impl Layout {
                     Ok(meta) if meta.is_file() => Ok(Some((path, 0, meta.len()))),
                     Ok(_) => Ok(None),
                     Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-                    Err(e) => Err(e).at("look at", path),
+                    Err(e) => Err(e).at("stat", path),
                 }
             }
             Self::Archive { path, files, links } => {
-                // Docker writes a layer that several images share only once, with links to it.
+                // Docker stores a shared layer once and links to it from the other images.
                 let name = links.get(name).map_or(name, String::as_str);
                 Ok(files.get(name).map(|(offset, len)| (path.clone(), *offset, *len)))
             }
@@ -760,7 +743,7 @@ impl Layout {
     fn read(&self, name: &str) -> Result<Option<Vec<u8>>> {
         let Some((path, offset, len)) = self.find(name)? else { return Ok(None) };
         if len > MAX_JSON_BYTES {
-            return Err(bad(format!("{name} has {len} bytes, more than {MAX_JSON_BYTES}")));
+            return Err(bad(format!("{name} has {len} bytes, which exceeds the limit of {MAX_JSON_BYTES}")));
         }
         let mut bytes = Vec::new();
         part(&path, offset, len)?.read_to_end(&mut bytes).at("read", &path)?;
@@ -773,38 +756,38 @@ impl Layout {
         } else if let Some(manifest) = self.read("manifest.json")? {
             choose_saved(&manifest, wanted, &|name| self.file(name))
         } else {
-            Err(bad("index.json is missing: not an OCI image layout"))
+            Err(bad("not an OCI image layout: index.json is missing"))
         }
     }
 
-    /// A JSON document of a Docker archive.
+    /// Reads a JSON document from a Docker archive.
     fn file(&self, name: &str) -> Result<Vec<u8>> {
         harmless(name)?;
         self.read(name)?.ok_or_else(|| bad(format!("{name} is missing")))
     }
 
-    /// The location of a blob, after checking its size; `None` if there is none.
+    /// Locates a blob and checks its size. Returns `None` if it is missing.
     fn located(&self, descriptor: &Descriptor) -> Result<Option<(Digest, PathBuf, u64, u64)>> {
         let digest: Digest = descriptor.digest.parse().map_err(bad)?;
         match self.find(&format!("blobs/sha256/{}", digest.hex()))? {
             Some((_, _, len)) if len != descriptor.size => {
-                Err(bad(format!("blob {:?} has {len} bytes, not {}", descriptor.digest, descriptor.size)))
+                Err(bad(format!("blob {:?} has {len} bytes, expected {}", descriptor.digest, descriptor.size)))
             }
             found => Ok(found.map(|(path, offset, len)| (digest, path, offset, len))),
         }
     }
 
-    /// The bytes of an index, manifest or configuration, verified; `None` if it is missing.
+    /// Reads and verifies an index, manifest or configuration. Returns `None` if it is missing.
     fn blob(&self, descriptor: &Descriptor) -> Result<Option<Vec<u8>>> {
         if descriptor.size > MAX_JSON_BYTES {
             let (size, digest) = (descriptor.size, &descriptor.digest);
-            return Err(bad(format!("blob {digest:?} has {size} bytes, more than {MAX_JSON_BYTES}")));
+            return Err(bad(format!("blob {digest:?} has {size} bytes, which exceeds the limit of {MAX_JSON_BYTES}")));
         }
         let Some((digest, path, offset, len)) = self.located(descriptor)? else { return Ok(None) };
         let mut bytes = Vec::new();
         part(&path, offset, len)?.read_to_end(&mut bytes).at("read", &path)?;
         let found = digest::of_bytes(&bytes);
-        if found == digest { Ok(Some(bytes)) } else { Err(bad(format!("blob {digest} has digest {found}"))) }
+        if found == digest { Ok(Some(bytes)) } else { Err(bad(format!("blob {digest} is corrupt: its contents have digest {found}"))) }
     }
 
     fn layer(&self, layer: &Part) -> Result<LayerFile> {
@@ -812,13 +795,13 @@ impl Layout {
             Part::Blob(descriptor) => {
                 let (digest, media) = (&descriptor.digest, &descriptor.media_type);
                 if media.contains("encrypted") || !media.contains("tar") {
-                    return Err(bad(format!("layer {digest} is of kind {media:?}, not a tar")));
+                    return Err(bad(format!("layer {digest} has unsupported media type {media:?}; expected an unencrypted tar")));
                 }
                 let (digest, path, offset, len) =
                     self.located(descriptor)?.ok_or_else(|| missing(descriptor))?;
                 let found = digest::of_reader(part(&path, offset, len)?).at("read", &path)?.0;
                 if found != digest {
-                    return Err(bad(format!("layer {digest} has digest {found}")));
+                    return Err(bad(format!("layer {digest} is corrupt: its contents have digest {found}")));
                 }
                 (format!("layer {digest}"), path, (offset, len))
             }
@@ -826,11 +809,11 @@ impl Layout {
                 harmless(name)?;
                 let (path, offset, len) =
                     self.find(name)?.ok_or_else(|| bad(format!("layer {name} is missing")))?;
-                let broken = |e| bad(format!("layer {name} cannot be read: {e}"));
+                let broken = |e| bad(format!("cannot read layer {name}: {e}"));
                 let plain = decompressed(part(&path, offset, len)?).map_err(broken)?;
                 let found = digest::of_reader(plain).map_err(broken)?.0;
                 if found.as_str() != said {
-                    return Err(bad(format!("layer {name} has digest {found}, not {said}")));
+                    return Err(bad(format!("layer {name} has digest {found}, expected {said}")));
                 }
                 (format!("layer {name}"), path, (offset, len))
             }
@@ -839,14 +822,14 @@ impl Layout {
     }
 }
 
-/// A part of a file.
+/// Opens a byte range of a file.
 fn part(path: &Path, offset: u64, len: u64) -> Result<std::io::Take<File>> {
     let mut file = File::open(path).at("open", path)?;
     file.seek(SeekFrom::Start(offset)).at("read", path)?;
     Ok(file.take(len))
 }
 
-/// Checks that a file's name stays within the layout.
+/// Rejects file names that would escape the layout.
 fn harmless(name: &str) -> Result<()> {
     if name.is_empty() || name.starts_with('/') || name.split('/').any(|p| p == "..") || name.contains('\0') {
         return Err(bad(format!("{name:?} is outside the layout")));
@@ -854,7 +837,7 @@ fn harmless(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// The path that a link at `name` to `target` refers to, within an archive.
+/// Resolves a symlink at `name` with the given `target` to a path within the archive.
 fn beside(name: &str, target: &str) -> String {
     let mut parts: Vec<&str> = name.split('/').collect();
     parts.pop();
@@ -877,7 +860,7 @@ mod tests {
     const MANIFEST: &str = MANIFEST_TYPES[0];
     const INDEX: &str = INDEX_TYPES[0];
 
-    /// Blobs in memory.
+    /// An in-memory blob store.
     #[derive(Default)]
     struct Blobs(std::cell::RefCell<BTreeMap<String, Vec<u8>>>);
     impl Blobs {
@@ -888,7 +871,7 @@ mod tests {
             self.0.borrow_mut().insert(digest, bytes);
             descriptor
         }
-        /// An image with the single layer `layer`.
+        /// Adds an image with a single layer.
         fn image(&self, platform: &str, layer: &str) -> Value {
             let mut parts = platform.split('/');
             let mut next = || parts.next().unwrap_or("");
@@ -932,7 +915,7 @@ mod tests {
         let (amd, arm) = (b.image("linux/amd64", "amd"), b.image("linux/arm64", "arm"));
         let windows = b.image("windows/amd64", "win");
         assert_eq!(b.choose(from_ref(&amd), None).unwrap(), "amd");
-        // With and without platforms in the index; another operating system or architecture first.
+        // The index may omit platforms, and may list other platforms first.
         assert_eq!(b.choose(&[windows.clone(), arm.clone(), amd.clone()], None).unwrap(), "amd");
         let listed = [
             on(windows.clone(), "windows/amd64"),
@@ -944,9 +927,9 @@ mod tests {
         assert_eq!(b.choose(from_ref(&nested), None).unwrap(), "amd");
         let deep = b.index(&[b.index(&[nested])]);
         assert!(b.choose(&[deep], None).unwrap_err().contains("nested deeper than 4"));
-        // Other names of the architecture, and the default variant.
+        // Architecture aliases and the default variant are accepted.
         assert_eq!(b.choose(&[b.image("Linux/x86_64/v1", "x")], None).unwrap(), "x");
-        // Two names of one image are one image.
+        // Two tags for the same image are not ambiguous.
         assert_eq!(b.choose(&[tagged(amd.clone(), "a"), tagged(amd, "b")], None).unwrap(), "amd");
     }
 
@@ -956,32 +939,32 @@ mod tests {
         let (one, two) =
             (tagged(b.image("linux/amd64", "1"), "one"), tagged(b.image("linux/amd64", "2"), "two"));
         let e = b.choose(&[one.clone(), two.clone()], None).unwrap_err();
-        assert!(e.contains("has 2 images for linux/amd64; choose one with \"ref\""), "{e}");
+        assert!(e.contains("found 2 images for linux/amd64; set \"ref\""), "{e}");
         assert!(e.contains("\"one\" (linux/amd64, sha256:") && e.contains("\"two\" ("), "{e}");
         assert_eq!(b.choose(&[one.clone(), two.clone()], Some("two")).unwrap(), "2");
         let digest = two["digest"].as_str().unwrap();
         assert_eq!(b.choose(&[one.clone(), two.clone()], Some(digest)).unwrap(), "2");
         let e = b.choose(&[one.clone(), two], Some("three")).unwrap_err();
-        assert!(e.contains("has no image \"three\"; it has \"one\" ("), "{e}");
+        assert!(e.contains("image \"three\" not found; available images: \"one\" ("), "{e}");
         let e = b.choose(&[b.image("linux/arm64", "arm"), b.image("windows/amd64", "w")], None).unwrap_err();
         assert!(
-            e.contains("has no image for linux/amd64; it has sha256:") && e.contains("windows/amd64"),
+            e.contains("no image for linux/amd64; available images: sha256:") && e.contains("windows/amd64"),
             "{e}"
         );
         // The index contradicts the configuration.
         let lying = on(b.image("linux/arm64", "arm"), "linux/amd64");
         let e = b.choose(from_ref(&lying), None).unwrap_err();
-        assert!(e.contains("linux/arm64 by its configuration, linux/amd64 by its index"), "{e}");
+        assert!(e.contains("linux/arm64 in the configuration, but linux/amd64 in the index"), "{e}");
         let e = b.choose(&[on(b.image("linux/amd64", "1"), "linux/arm64")], None).unwrap_err();
-        assert!(e.contains("linux/amd64 by its configuration, linux/arm64 by its index"), "{e}");
+        assert!(e.contains("linux/amd64 in the configuration, but linux/arm64 in the index"), "{e}");
         assert_eq!(b.choose(&[lying, one], None).unwrap(), "1");
-        assert!(b.choose(&[b.image("", "1")], None).unwrap_err().contains("names no platform"));
-        assert!(b.choose(&[], None).unwrap_err().contains("it has no image at all"));
+        assert!(b.choose(&[b.image("", "1")], None).unwrap_err().contains("no platform specified"));
+        assert!(b.choose(&[], None).unwrap_err().contains("available images: none"));
         // An image without a tag is listed by its digest.
         let (x, y) = (b.image("linux/amd64", "x"), b.image("linux/amd64", "y"));
         let e = b.choose(&[x.clone(), y], None).unwrap_err();
         assert!(e.contains(x["digest"].as_str().unwrap()), "{e}");
-        // A later processor generation is chosen only by its digest.
+        // A non-default CPU variant can be selected only by digest.
         let v3 = tagged(b.image("linux/amd64/v3", "3"), "v3");
         assert!(b.choose(from_ref(&v3), Some("v3")).unwrap_err().contains("linux/amd64/v3"));
         assert_eq!(b.choose(from_ref(&v3), v3["digest"].as_str()).unwrap(), "3");
@@ -1011,7 +994,7 @@ mod tests {
         let all: Vec<Value> = others.iter().cloned().chain([amd]).collect();
         assert_eq!(b.choose(&all, None).unwrap(), "amd");
         assert_eq!(b.choose(&[b.index(&all)], None).unwrap(), "amd");
-        assert!(b.choose(&others, None).unwrap_err().contains("it has no image at all"));
+        assert!(b.choose(&others, None).unwrap_err().contains("available images: none"));
     }
 
     #[test]
@@ -1025,7 +1008,7 @@ mod tests {
         let index = b.index(&[arm.clone(), amd]);
         assert_eq!(b.choose(from_ref(&index), None).unwrap(), "amd");
         let e = b.choose(&[arm], None).unwrap_err();
-        assert!(e.contains("no image at all; it lists without having them: sha256:0 (linux/arm64)"), "{e}");
+        assert!(e.contains("none; listed in the index but missing from the layout: sha256:0 (linux/arm64)"), "{e}");
     }
 
     #[test]
@@ -1038,7 +1021,7 @@ mod tests {
             b.put(INDEX, &json!({ "mediaType": MANIFEST, "manifests": [amd] })),
             b.put(INDEX, &json!({ "config": config, "layers": [] })),
         ] {
-            assert!(b.choose(&[two_faced], None).unwrap_err().contains("an index and a manifest at once"));
+            assert!(b.choose(&[two_faced], None).unwrap_err().contains("both an index and a manifest"));
         }
         let counts = b.put(
             CONFIG_TYPES[0],
@@ -1047,7 +1030,7 @@ mod tests {
         let layer =
             json!({ "mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": "x", "size": 1 });
         let manifest = b.put(MANIFEST, &json!({ "config": counts, "layers": [layer] }));
-        assert!(b.choose(&[manifest], None).unwrap_err().contains("has 1 layers, its configuration 2"));
+        assert!(b.choose(&[manifest], None).unwrap_err().contains("has 1 layers in its manifest but 2 in its configuration"));
     }
 
     #[test]
@@ -1080,7 +1063,7 @@ mod tests {
         for name in ["1/layer.tar", "2/layer.tar", "3/layer.tar"] {
             assert_eq!(layout.read(name).unwrap().unwrap(), b"data", "{name}");
         }
-        // As Go writes empty lists.
+        // Go encodes empty lists as null.
         let saved: Vec<Saved> = parse(br#"[{"Config":"c.json","RepoTags":null,"Layers":null}]"#, "").unwrap();
         assert!(saved[0].layers.is_empty() && saved[0].repo_tags.is_empty());
     }

@@ -1,5 +1,6 @@
-//! Overlays: a directory, a tar, or a directory with an executable `tar` script as in xcluster. Each becomes one
-//! squashfs layer, cached by the content of its inputs.
+//! Packs an overlay into a squashfs layer, cached by the contents of its inputs.
+//!
+//! An overlay is a directory, a tar archive, or an xcluster-style directory with an executable `tar` script.
 
 use crate::{
     digest::Key,
@@ -27,75 +28,68 @@ use stead_model::{
 };
 use stead_os::Program;
 
-/// Kind of an overlay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OverlayKind {
-    /// A plain directory.
     Directory,
-    /// A tar file.
     Tar,
-    /// A directory with an executable `tar`.
+    /// A directory with an executable `tar` script.
     Script,
 }
 
-/// An observed overlay: its kind and the hash of everything its layer depends on.
+/// An overlay whose inputs have been resolved and hashed.
 #[derive(Debug, Clone, Serialize)]
 pub struct Observed {
-    /// The path's last part, for messages and the layer's name.
+    /// The last path component, used in messages and in the layer's name.
     pub name: String,
-    /// Absolute path.
+    /// The absolute path.
     pub path: PathBuf,
-    /// What it is.
     pub kind: OverlayKind,
     /// The cache key.
     pub inputs: Digest,
-    /// Digest of the declared inputs. The store remembers by it which other overlays the script has read.
+    /// Digest of the declared inputs. Under this key, the store records which other overlays the script read.
     #[serde(skip)]
     pub declared: Digest,
-    /// Folders of other overlays, for xcluster's scripts.
+    /// Directories in which xcluster scripts look up other overlays.
     #[serde(skip)]
     pub search: Vec<PathBuf>,
-    /// The sources of its script's programs.
+    /// The programs to provide to the script.
     #[serde(skip)]
     pub(crate) programs: Vec<programs::Observed>,
 }
 
 impl Observed {
-    /// Whether its script gets what xcluster gives to scripts.
+    /// Returns whether the script needs the xcluster environment.
     fn is_of_xcluster(&self) -> bool {
         !self.search.is_empty() || !self.programs.is_empty()
     }
 }
 
-/// A packed layer as it is cached.
+/// The cached result of packing a layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayerParts {
-    /// The squashfs.
+    /// The squashfs image.
     pub artifact: Artifact,
-    /// What the user should know of what is in it.
+    /// Warnings about the layer's contents.
     pub warnings: Vec<String>,
 }
 
-/// Observes an overlay and hashes its inputs.
-///
-/// # Errors
-/// It or one of its declared inputs is missing or cannot be read.
+/// Resolves an overlay and hashes its inputs.
 pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<Observed> {
     let path = base_dir.join(&options.path);
     let shown = || path.display().to_string();
     let meta = match fs::metadata(&path) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            return Err(ImageError::input(shown(), "no such overlay"));
+            return Err(ImageError::input(shown(), "overlay not found"));
         }
-        other => other.at("look at", &path)?,
+        other => other.at("stat", &path)?,
     };
     let path = fs::canonicalize(&path).at("resolve", &path)?;
     let script = path.join("tar");
     let kind = if meta.is_file() {
         OverlayKind::Tar
     } else if !meta.is_dir() {
-        return Err(ImageError::input(shown(), "is neither a directory nor a tar file"));
+        return Err(ImageError::input(shown(), "an overlay must be a directory or a tar file"));
     } else if fs::metadata(&script).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0) {
         OverlayKind::Script
     } else {
@@ -109,7 +103,8 @@ pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Resu
         && options.search.is_empty()
         && options.programs.is_empty();
     if kind != OverlayKind::Script && !is_plain {
-        let why = "has \"environment\", \"inputs\", \"search\" or \"programs\", but no executable \"tar\" script that could use them";
+        let why = "\"environment\", \"inputs\", \"search\" and \"programs\" require an executable \"tar\" script, \
+         but this overlay has none";
         return Err(ImageError::input(shown(), why));
     }
     let mut inputs = Inputs::open(store, &path.to_string_lossy());
@@ -125,7 +120,7 @@ pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Resu
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
             return Err(ImageError::input(
                 shown(),
-                format!("environment {name:?} is not a valid variable name"),
+                format!("invalid environment variable {name:?}"),
             ));
         }
         key.text(name).text(value);
@@ -136,7 +131,7 @@ pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Resu
         if !at.exists() {
             return Err(ImageError::input(
                 at.display().to_string(),
-                format!("is missing: an input of {}", shown()),
+                format!("file is missing (it is an input of {})", shown()),
             ));
         }
         key.text(inputs.any(&at, false)?.as_str());
@@ -173,26 +168,22 @@ pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Resu
     Ok(Observed { name, path, kind, inputs: all, declared, search, programs })
 }
 
-/// The layer of one overlay: from the cache when nothing it depends on has changed, else made now.
+/// Builds the layer for an overlay, or returns it from the cache. Also returns any warnings.
 ///
-/// `options.path` and its inputs are relative to `base_dir`. Several may be made at once, also the same one. Returns
-/// the layer and warnings for the user.
-///
-/// # Errors
-/// The overlay is missing or refused, its script failed, or a tool did.
+/// `options.path` and the inputs are relative to `base_dir`. Concurrent calls are safe, even for the same overlay.
 pub fn build_layer(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<(Layer, Vec<String>)> {
     let _shared = store.share()?;
     build_layer_unshared(store, options, base_dir).map(|made| (made.layer, made.warnings))
 }
 
-/// A layer that was made or came from the cache.
+/// An overlay's layer, and whether it came from the cache.
 pub(crate) struct Made {
     pub layer: Layer,
     pub warnings: Vec<String>,
     pub cached: bool,
 }
 
-/// As [`build_layer`], for callers that hold the store's shared lock. Also returns whether the layer was cached.
+/// Like [`build_layer`], for callers that already hold the store's shared lock.
 pub(crate) fn build_layer_unshared(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<Made> {
     let observed = observe(store, options, base_dir)?;
     let made = |parts: LayerParts, cached| Made {
@@ -217,21 +208,21 @@ pub(crate) fn build_layer_unshared(store: &Store, options: &OverlayOptions, base
     let merged = Merged::of(&sources)?;
     crate::space::check(store.dir(), merged.summary().bytes)?;
     let parts = pack(store, &scratch, &observed.name, &merged, &sources)?;
-    // The hashed and the packed content must be the same: a file edited meanwhile would be cached under the wrong key.
+    // Hash the inputs again. If a file changed during the build, the layer would be cached under the wrong key.
     let again = observe(store, options, base_dir)?;
     if again.declared != observed.declared {
         return Err(ImageError::Io {
             operation: "pack",
             path: observed.path,
-            source: std::io::Error::other("it changed during the build; build again"),
+            source: std::io::Error::other("the overlay changed during the build; run the build again"),
         });
     }
-    // `again` includes the overlays that the script has read.
+    // `again` also covers the other overlays that the script read.
     store.remember(&again.inputs, vec![parts.artifact.digest.clone()], &parts)?;
     Ok(made(parts, false))
 }
 
-/// Packs a merge and searches it for private keys.
+/// Packs merged sources into a squashfs and scans them for private keys.
 pub(crate) fn pack(
     store: &Store,
     scratch: &Scratch,
@@ -248,7 +239,7 @@ pub(crate) fn pack(
     Ok(LayerParts { artifact, warnings })
 }
 
-/// The overlay as a tree; a script is run and its output read.
+/// Returns the overlay as a source to merge. For a script overlay, this runs the script.
 pub(crate) fn source(
     store: &Store,
     observed: &Observed,
@@ -284,10 +275,10 @@ fn run_script(
 ) -> Result<PathBuf> {
     let out = scratch.path(&format!("{}.tar", observed.inputs.short()));
     let home = scratch.path(&format!("{}.home", observed.inputs.short()));
-    fs::create_dir_all(&home).at("make", &home)?;
+    fs::create_dir_all(&home).at("create", &home)?;
     let script = observed.path.join("tar");
-    let stdout = File::create(&out).at("make", &out)?;
-    // A private, empty home: files of a real one would be undeclared inputs.
+    let stdout = File::create(&out).at("create", &out)?;
+    // Use an empty HOME, because files in the real one would be undeclared inputs.
     let program =
         Program::new(&script).arg("-").directory(&observed.path).env("HOME", &home).env("LANG", "C");
     let mut command = program.command()?;
@@ -312,15 +303,16 @@ fn run_script(
         let uses_xcluster = || fs::read_to_string(&script).is_ok_and(|text| text.contains("$XCLUSTER"));
         let help = match !observed.is_of_xcluster() {
             true if !uses_xcluster() => return Err(e),
-            true => "scripts that use $XCLUSTER need `search`, the folders of other overlays",
+            true => "scripts that use $XCLUSTER require `search`, the directories that contain other overlays",
             false => {
-                "a missing program is given by `programs`, a missing archive of programs by their `to`; other files by a folder in `environment` and `inputs`"
+                "provide a missing program with `programs`, and a missing archive with `programs[].to`; \
+                 for other files, pass a directory in `environment` and list it in `inputs`"
             }
         };
         return Err(ImageError::input(script.display().to_string(), format!("{e}; {help}")));
     }
-    if fs::metadata(&out).at("look at", &out)?.len() == 0 {
-        return Err(ImageError::input(script.display().to_string(), "wrote no tar on its standard output"));
+    if fs::metadata(&out).at("stat", &out)?.len() == 0 {
+        return Err(ImageError::input(script.display().to_string(), "the script wrote no tar archive to stdout"));
     }
     if !observed.search.is_empty() {
         let names = fs::read_to_string(&read).unwrap_or_default();
@@ -330,17 +322,17 @@ fn run_script(
     Ok(out)
 }
 
-/// Folders in a script's home, for programs and for archives of them.
+/// Directories under the script's HOME for programs and for program archives.
 const BIN: &str = "go/bin";
 const ARCHIVE: &str = "Downloads";
 
-/// Environment of xcluster's scripts: a program with xcluster's verbs, and empty folders.
+/// Sets up the environment that xcluster scripts expect: an `xcluster` command and empty working directories.
 fn xcluster(observed: &Observed, home: &Path, read: &Path) -> Result<BTreeMap<&'static str, OsString>> {
     let workspace = home.join("workspace");
     let (program, temporary) = (home.join("xcluster"), home.join("tmp"));
     let (bin, archive) = (home.join(BIN), home.join(ARCHIVE));
     for folder in [&workspace, &temporary, &bin, &archive] {
-        fs::create_dir_all(folder).at("make", folder)?;
+        fs::create_dir_all(folder).at("create", folder)?;
     }
     symlink(&bin, workspace.join("bin")).at("link", &workspace)?;
     let path = [bin.as_os_str(), OsStr::new(stead_os::command::PATH)].join(OsStr::new(":"));

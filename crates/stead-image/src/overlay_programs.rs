@@ -1,6 +1,6 @@
-//! Programs for the script of an overlay, put where scripts that were written for xcluster look for them.
+//! Provides programs to an overlay script, at the paths where xcluster scripts expect them.
 //!
-//! Owns that place. Does not own how programs are made ([`crate::programs`]), or the script ([`crate::overlay`]).
+//! [`crate::programs`] builds the programs, and [`crate::overlay`] runs the script.
 
 use crate::{
     error::{ImageError, IoContext, Result},
@@ -17,27 +17,26 @@ use std::{
 };
 use stead_model::programs::{Programs, check_all};
 
-/// How the names of tars end; and those of files with one program, with what compresses it in place.
+/// File name suffixes of tar archives. `SINGLES` lists the suffixes of single compressed programs, with the compressor
+/// for each.
 const TARS: [&str; 2] = [".tgz", ".tar.gz"];
 const SINGLES: [(&str, Tool); 2] =
     [(".gz", Tool { name: "gzip", package: "gzip" }), (".xz", Tool { name: "xz", package: "xz-utils" })];
 
-/// The name without its end, and the tool, unless it is a tar.
+/// For a single compressed program, returns the name without its suffix, and the compressor. Returns `None` for a tar
+/// archive.
 fn single(archive: &str) -> Option<(&str, Tool)> {
     let found = SINGLES.into_iter().find_map(|(end, tool)| Some((archive.strip_suffix(end)?, tool)));
     found.filter(|(name, _)| !name.is_empty() && !name.ends_with(".tar"))
 }
 
-/// The archive that programs go into, if any, and the folder in it.
+/// Splits `to` into an archive name and a directory inside that archive.
 fn archive_of(programs: &Programs) -> Option<(&str, &str)> {
     let to = programs.to.as_deref()?.trim_matches('/');
     Some(to.split_once('/').unwrap_or((to, ".")))
 }
 
-/// Looks at their sources. `overlay` is for errors.
-///
-/// # Errors
-/// One is wrong, or missing.
+/// Validates the program sources and hashes their inputs. `overlay` is used in error messages.
 pub(crate) fn observe(
     all: &[Programs],
     overlay: &str,
@@ -49,18 +48,16 @@ pub(crate) fn observe(
     check_all(all, &BTreeMap::new()).map_err(|(n, key, why)| wrong(n, &key, why))?;
     for (n, (archive, _)) in all.iter().enumerate().filter_map(|(n, one)| Some((n, archive_of(one)?))) {
         if single(archive).is_none() && !TARS.iter().any(|end| archive.ends_with(end)) {
-            let why = "names an archive of $ARCHIVE, as /NAME.tgz, /NAME.tar.gz/FOLDER, /NAME.gz or /NAME.xz; without it, programs are in $GOPATH/bin";
+            let why = "must name an archive in $ARCHIVE: /NAME.tgz, /NAME.tar.gz/DIR, /NAME.gz or /NAME.xz; omit it \
+             to install into $GOPATH/bin";
             return Err(wrong(n, "to", why.to_owned()));
         }
     }
     all.iter().map(|one| programs::observe(one, base_dir, inputs)).collect()
 }
 
-/// Makes the programs, unless the store has them, and puts copies into `bin`, or into archives in `archives`: scripts strip them where
-/// they are.
-///
-/// # Errors
-/// One cannot be made, or written.
+/// Builds the programs unless they are cached, and copies them into `bin` or into archives in `archives`. They must be
+/// copies, because scripts strip them in place.
 pub(crate) fn provide(
     store: &Store,
     all: &[Programs],
@@ -90,7 +87,7 @@ pub(crate) fn provide(
             copied
                 .and_then(|_| fs::set_permissions(&file, Permissions::from_mode(0o755)))
                 .at("write", &file)?;
-            // Copies in an archive: scripts take single files out of it.
+            // Use copies instead of symlinks in an archive, because scripts extract individual files.
             for link in links.iter().map(|link| folder.join(link)) {
                 let linked = if source.to.is_some() {
                     fs::copy(&file, &link).map(drop)
@@ -104,7 +101,7 @@ pub(crate) fn provide(
     for (archive, members) in packed {
         if let Some((name, tool)) = single(archive) {
             let [only] = &members[..] else {
-                return Err(ImageError::input(archive, "holds one program, without links"));
+                return Err(ImageError::input(archive, "a .gz or .xz file can hold only one program and no links"));
             };
             let file = archives.join(name);
             fs::copy(scratch.path(archive).join(only), &file).at("write", &file)?;

@@ -1,4 +1,4 @@
-//! The plan of a build, as a value: made by observation, printed by `--dry-run`, executed by `build`.
+//! Resolves a recipe into a build plan. `--dry-run` prints the plan, and `build` executes it.
 
 use crate::{
     carried::Carried,
@@ -25,25 +25,25 @@ use stead_model::{
     text::{Home, MAX_TEXT_BYTES},
 };
 
-/// What to build, and with what.
+/// A request to build an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BuildRequest {
-    /// The recipe's file. Paths in it are relative to its folder.
+    /// Path of the recipe. Relative paths in the recipe start from its directory.
     pub recipe_path: PathBuf,
-    /// The recipe's text, if the caller has read it, as from standard input. The file is not opened then.
+    /// The recipe's text, if the caller has already read it (for example from stdin). `recipe_path` is then not opened.
     pub recipe_text: Option<String>,
-    /// The static `stead-node` that goes into node images.
+    /// Path of the static `stead-node` binary for node images.
     pub stead_node: PathBuf,
-    /// Rebuild base and kernel although their inputs are unchanged: the mirror may have newer packages.
+    /// Whether to rebuild the base and the kernel even if they are cached, to pick up newer packages.
     pub refresh: bool,
-    /// For instance images: also make the unified tar.
+    /// Whether to also write a unified tarball for an instance image.
     pub unified: bool,
-    /// The store with the images that a recipe may name, if it is not the one that is built into.
+    /// The store in which to look up images that the recipe references. Defaults to the store being built into.
     pub kernels: Option<PathBuf>,
 }
 
 impl BuildRequest {
-    /// A request with the default options.
+    /// Creates a request with default options.
     pub fn new(recipe_path: impl Into<PathBuf>, stead_node: impl Into<PathBuf>) -> Self {
         Self {
             recipe_path: recipe_path.into(),
@@ -55,13 +55,13 @@ impl BuildRequest {
         }
     }
 
-    /// Reads and checks the recipe, and expands `~` in its paths.
+    /// Reads and validates the recipe, and expands `~` in its paths.
     pub(crate) fn recipe(&self) -> Result<Recipe> {
         let path = &self.recipe_path;
         let read = || {
             input::read_text(path, MAX_TEXT_BYTES as u64).map_err(|e| match e.kind() {
                 std::io::ErrorKind::NotFound => {
-                    ImageError::input(path.display().to_string(), "no such recipe")
+                    ImageError::input(path.display().to_string(), "recipe not found")
                 }
                 _ => ImageError::input(format!("cannot read recipe {}", path.display()), e.to_string()),
             })
@@ -71,7 +71,7 @@ impl BuildRequest {
             None => (path.display().to_string(), read()?),
         };
         let mut recipe = Recipe::from_yaml(&name, &text).map_err(ImageError::Recipe)?;
-        // A directory that is really named `~` takes precedence.
+        // A directory that is literally named `~` takes precedence.
         let home =
             std::env::var_os("HOME").filter(|home| !home.is_empty() && !path.with_file_name("~").exists());
         if let Some(home) = home {
@@ -81,88 +81,85 @@ impl BuildRequest {
     }
 }
 
-/// One step of a plan.
+/// One step of a build plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PlanStep {
     /// `base`, `kernel`, `programs:<source>`, `programs`, `image:<name>`, `images`, `files`, `overlay:<name>`, `initrd`,
     /// `stead-node`, `rootfs`, `metadata`.
     pub name: String,
-    /// Description for people.
+    /// A human-readable description.
     pub what: String,
-    /// Hash of everything its result depends on; `None` while that depends on an earlier step's result.
+    /// The cache key, or `None` if it depends on the result of an earlier step.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inputs: Option<Digest>,
-    /// Whether its result is cached.
     pub cached: bool,
-    /// The program it runs, if it runs one.
+    /// The command that the step runs, if any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub argv: Vec<String>,
 }
 
-/// What a build will do.
+/// The steps that a build would run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BuildPlan {
-    /// The image.
     pub name: ImageName,
-    /// Node or instance.
     pub kind: RecipeKind,
-    /// Hash of the parsed recipe and of the contents of the files it names.
+    /// Hash of the parsed recipe and of all files that it references.
     pub recipe: Digest,
-    /// Steps in order. Those before `files` run side by side.
+    /// The steps in order. All steps before `files` run concurrently.
     pub steps: Vec<PlanStep>,
-    /// Keys of the recipe that have no effect, and optional files that are left out.
+    /// Warnings about recipe keys that have no effect, and about skipped optional files.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
 
 impl BuildPlan {
-    /// Whether there is nothing to do.
+    /// Returns whether every step is cached.
     pub fn is_done(&self) -> bool {
         self.steps.iter().all(|s| s.cached)
     }
 }
 
-/// Result of the base step.
+/// The cached result of the base step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BaseParts {
-    /// The base: a squashfs for nodes, a zstd tar for instances (which get one merged root).
+    /// A squashfs for nodes. For other kinds it is a zstd tar, which is merged into the root filesystem later.
     pub artifact: Artifact,
     /// Installed packages and their versions.
     pub packages: BTreeMap<String, String>,
-    /// Names of the identities left out ([`crate::secrets::IDENTITIES`]), sorted.
+    /// Sorted names of the [`crate::secrets::IDENTITIES`] that were removed.
     pub left_out: Vec<String>,
-    /// What the user should know about its contents.
+    /// Warnings about the base's contents.
     pub warnings: Vec<String>,
 }
 
-/// Everything that observation found; nothing else is looked up later.
+/// A recipe with all its inputs resolved and hashed.
 #[derive(Debug)]
 pub(crate) struct Job {
     pub recipe: Recipe,
     pub dir: PathBuf,
     pub stead_node: PathBuf,
     pub unified: bool,
-    /// For container images: the layer is left uncompressed, for a node that unpacks it at its first boot.
+    /// Whether to leave a container image's layers uncompressed, because a node unpacks them on first boot.
     pub plain: bool,
     pub recipe_digest: Digest,
     pub base_key: Digest,
     pub kernel_key: Option<Digest>,
-    /// The image whose kernel is used, and its store.
+    /// The image that provides the kernel, and the store that holds it.
     pub kernel_image: Option<(Store, Manifest)>,
-    /// The kernel that is built from source.
+    /// The kernel to build from source.
     pub kernel_build: Option<kernel::build::Job>,
     pub files_key: Digest,
     pub node_digest: Option<Digest>,
     pub programs: Vec<programs::Observed>,
     pub overlays: Vec<(OverlayOptions, Observed)>,
     pub images: Vec<images::Observed>,
-    /// Images that a container image carries.
+    /// Node images to embed in a container image.
     pub carried: Carried,
-    /// Keys without effect and files that are left out.
+    /// Warnings about unused keys and skipped files.
     pub warnings: Vec<String>,
 }
 
-/// Debian's name of the architecture that images are built for, which is the builder's own.
+/// Returns the Debian name of the host's architecture. Images are always built for the host.
 pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -172,12 +169,12 @@ pub fn architecture() -> &'static str {
 }
 
 impl Job {
-    /// Reads the recipe and observes everything it names.
+    /// Reads the recipe and resolves all its inputs.
     pub fn observe(store: &Store, request: &BuildRequest) -> Result<Self> {
         Self::of(store, request, request.recipe()?)
     }
 
-    /// Observes everything that the request's recipe names.
+    /// Resolves all inputs of an already parsed recipe.
     pub fn of(store: &Store, request: &BuildRequest, recipe: Recipe) -> Result<Self> {
         if request.unified && recipe.kind != RecipeKind::Instance {
             return Err(ImageError::input("--unified", "applies only to recipes with \"kind: instance\""));
@@ -274,8 +271,8 @@ impl Job {
         })
     }
 
-    /// Key of the files' layer, once the base is known: the layer has the steps that regenerate what was left out of
-    /// the base.
+    /// Returns the cache key of the files layer, or `None` if the base has not been built yet. The layer depends on the
+    /// base because it holds the boot steps that regenerate removed identities.
     pub fn files_layer_key(&self, base: Option<&BaseParts>) -> Option<Digest> {
         if !matches!(self.recipe.base, Base::Debian(_)) {
             return Some(self.files_key.clone());
@@ -283,17 +280,17 @@ impl Job {
         let base = base?;
         let mut key = Key::new("files-layer-1");
         key.text(self.files_key.as_str()).text(&json(&base.left_out));
-        // The steps themselves may change.
+        // Hash the steps too, since they can change between releases.
         key.text(&json(&crate::secrets::with_steps(&self.recipe, &base.left_out).system.onboot));
         Some(key.digest())
     }
 
-    /// Key of the programs' layer, when there are any.
+    /// Returns the cache key of the programs layer, or `None` if the recipe has no programs.
     pub fn programs_key(&self) -> Option<Digest> {
         (!self.programs.is_empty()).then(|| programs::tree_key(&self.recipe.programs, &self.programs))
     }
 
-    /// Key of the initrd, once the kernel is known.
+    /// Returns the cache key of the initrd, or `None` if there is no kernel or it has not been built yet.
     pub fn initrd_key(&self, kernel: Option<&KernelParts>) -> Option<Digest> {
         let node = self.node_digest.as_ref()?;
         let recipe = self.recipe.kernel.as_ref()?;
@@ -305,7 +302,7 @@ impl Job {
         Some(key.digest())
     }
 
-    /// Key of the instance's root and metadata, once the base is known.
+    /// Returns the cache key of an instance or container root filesystem, or `None` if the base has not been built yet.
     pub fn rootfs_key(&self, base: Option<&BaseParts>) -> Option<Digest> {
         let base = base?;
         let mut key = Key::new("rootfs-2");
@@ -333,7 +330,7 @@ impl Job {
         Some(key.digest())
     }
 
-    /// The plan's printable form.
+    /// Returns the steps of this job and whether each is cached.
     pub fn plan(&self, store: &Store, refresh: bool) -> BuildPlan {
         let mut steps = Vec::new();
         let mut step = |name: &str, what: String, inputs: Option<Digest>, cached: bool, argv: Vec<String>| {
@@ -342,14 +339,14 @@ impl Job {
         let base: Option<BaseParts> = store.cached(&self.base_key).filter(|_| !refresh);
         let (what, argv) = match &self.recipe.base {
             Base::Debian(d) => (
-                format!("bootstrap Debian {} with {} packages named", d.suite, d.packages.len()),
+                format!("bootstrap Debian {} with {} requested packages", d.suite, d.packages.len()),
                 debian::bootstrap(d, &store.dir().join("tmp")).map(|i| i.argv()).unwrap_or_default(),
             ),
-            Base::Tar(path) => (format!("take the root filesystem {path}"), Vec::new()),
-            Base::Scratch => ("begin with nothing".to_owned(), Vec::new()),
+            Base::Tar(path) => (format!("import the root filesystem {path}"), Vec::new()),
+            Base::Scratch => ("start from an empty filesystem".to_owned(), Vec::new()),
             Base::Oci(oci) => {
                 let which = oci.reference.as_ref().map_or(String::new(), |r| format!("{r} "));
-                (format!("take the OCI image {which}in {}", oci.path), Vec::new())
+                (format!("import the OCI image {which}from {}", oci.path), Vec::new())
             }
         };
         step("base", what, Some(self.base_key.clone()), base.is_some(), argv);
@@ -361,9 +358,9 @@ impl Job {
                     let named = self.kernel_build.as_ref().map_or("", |build| &build.named);
                     format!("build the kernel {named} from Debian's source")
                 }
-                (Some(package), ..) => format!("take kernel and modules out of {package}"),
-                (_, Some(image), _) => format!("take kernel and modules of image {image}"),
-                (.., path) => format!("take the kernel {}", path.as_deref().unwrap_or_default()),
+                (Some(package), ..) => format!("extract the kernel and modules from {package}"),
+                (_, Some(image), _) => format!("use the kernel and modules of image {image}"),
+                (.., path) => format!("use the kernel {}", path.as_deref().unwrap_or_default()),
             };
             step("kernel", what, Some(key.clone()), kernel.is_some(), Vec::new());
         }
@@ -389,12 +386,12 @@ impl Job {
             let what = match o.kind {
                 overlay::OverlayKind::Directory => "pack the directory",
                 overlay::OverlayKind::Tar => "repack the tar",
-                overlay::OverlayKind::Script => "run ./tar and pack what it writes",
+                overlay::OverlayKind::Script => "run ./tar and pack the output of",
             };
             let cached = if self.recipe.kind == RecipeKind::Node {
                 store.cached::<overlay::LayerParts>(&o.inputs).is_some()
             } else {
-                // Part of the root; that step knows whether it is cached.
+                // The overlay is part of the rootfs step, which reports whether it is cached.
                 true
             };
             let name = format!("overlay:{}", o.name);
@@ -404,7 +401,7 @@ impl Job {
             let key = self.rootfs_key(base.as_ref());
             let cached =
                 key.as_ref().is_some_and(|k| store.cached::<crate::container::ContainerParts>(k).is_some());
-            let mut what = "lay files and overlays over the base, pack an OCI layout".to_owned();
+            let mut what = "merge the base, files and overlays, and pack an OCI layout".to_owned();
             if !self.recipe.carries.is_empty() {
                 let carried: Vec<&str> = self.recipe.carries.iter().map(ImageName::as_str).collect();
                 what.push_str(&format!(" with {}", carried.join(" and ")));
@@ -414,7 +411,7 @@ impl Job {
             let key = self.rootfs_key(base.as_ref());
             let cached =
                 key.as_ref().is_some_and(|k| store.cached::<crate::instance::InstanceParts>(k).is_some());
-            let what = "lay files and overlays over the base, pack root and metadata".to_owned();
+            let what = "merge the base, files and overlays, and pack the root filesystem and metadata".to_owned();
             step("rootfs", what, key, cached, Vec::new());
         } else {
             let key = self.files_layer_key(base.as_ref());
@@ -447,10 +444,10 @@ impl Job {
     }
 }
 
-/// Observes a recipe and everything it names, and returns what building it would do.
+/// Returns the steps that building a recipe would run.
 ///
 /// # Errors
-/// The recipe, or something it names, is missing or malformed.
+/// Fails if the recipe or one of its inputs is missing or invalid.
 pub fn plan(store: &Store, request: &BuildRequest) -> Result<BuildPlan> {
     let job = Job::observe(store, request)?;
     Ok(job.plan(store, request.refresh))
@@ -462,7 +459,7 @@ fn json(value: &impl Serialize) -> String {
 
 fn base_key(recipe: &Recipe, dir: &Path, inputs: &mut Inputs) -> Result<Digest> {
     let mut key = Key::new("base-3");
-    // Nodes and instances have their base in different forms.
+    // Nodes and instances store their base in different formats.
     key.text(&json(&recipe.kind)).text(architecture());
     match &recipe.base {
         Base::Debian(debian) => {
@@ -488,13 +485,13 @@ fn base_key(recipe: &Recipe, dir: &Path, inputs: &mut Inputs) -> Result<Digest> 
     Ok(key.digest())
 }
 
-/// What a recipe's kernel is built from, if it is built from source.
+/// Returns the kernel build job, if the recipe builds its kernel from source.
 fn kernel_build(recipe: &Recipe, dir: &Path) -> Result<Option<kernel::build::Job>> {
     let Some(parts) = recipe.kernel.as_ref().and_then(|kernel| kernel.build.as_ref()) else {
         return Ok(None);
     };
     let Base::Debian(debian) = &recipe.base else {
-        let why = "needs a Debian base, from whose suite the source is downloaded";
+        let why = "requires a Debian base, because the source is downloaded from the base's suite";
         return Err(ImageError::input("kernel.build", why));
     };
     kernel::build::Job::observe(&KernelRequest {
@@ -523,7 +520,7 @@ fn kernel_key(
     }
     if let Some(package) = &kernel.package {
         let Base::Debian(debian) = &recipe.base else {
-            let why = "needs a Debian base, from whose suite it is downloaded; or set \"path\" instead";
+            let why = "requires a Debian base, because the package is downloaded from the base's suite; otherwise set \"path\"";
             return Err(ImageError::input("kernel.package", why));
         };
         let valid = |b: u8| b.is_ascii_alphanumeric() || b"+-.~".contains(&b);
@@ -546,7 +543,7 @@ fn kernel_key(
     Ok(key.digest())
 }
 
-/// A path of the recipe that must exist.
+/// Resolves a path from the recipe and checks that it exists. `key` names the recipe key in the error.
 pub(crate) fn existing(dir: &Path, path: &str, key: &str) -> Result<PathBuf> {
     let full = dir.join(path);
     if full.exists() {
@@ -555,16 +552,16 @@ pub(crate) fn existing(dir: &Path, path: &str, key: &str) -> Result<PathBuf> {
     Err(ImageError::input(key, format!("{} does not exist", full.display())))
 }
 
-/// The node's binary runs without any library: it must be a static ELF executable.
+/// Checks that stead-node is a static ELF executable, since it runs without shared libraries. Returns its digest.
 fn check_stead_node(path: &Path, inputs: &mut Inputs) -> Result<Digest> {
     let shown = path.display().to_string();
     if !path.is_file() {
-        return Err(ImageError::input(shown, "no such file: the static stead-node that goes into the image"));
+        return Err(ImageError::input(shown, "the static stead-node binary for the image was not found"));
     }
     let digest = inputs.file(path)?;
     let bytes = fs::read(path).at("read", path)?;
     if !matches!(programs::elf::program(&bytes), programs::elf::Program::Elf { interpreter: None, .. }) {
-        return Err(ImageError::input(shown, "is not a statically linked executable"));
+        return Err(ImageError::input(shown, "not a statically linked executable"));
     }
     Ok(digest)
 }

@@ -1,4 +1,5 @@
-//! Explains why an overlay's `tar` script cannot run. The kernel reports most causes as "No such file or directory".
+//! Diagnoses why an overlay's `tar` script cannot run. The kernel reports most causes only as "No such file or
+//! directory".
 
 use crate::{
     error::{ImageError, IoContext, Result},
@@ -11,10 +12,10 @@ use std::{
     path::Path,
 };
 
-/// How much of a script the kernel reads to find its interpreter, in bytes (`BINPRM_BUF_SIZE`).
+/// Number of bytes that the kernel reads to find a script's interpreter (`BINPRM_BUF_SIZE`).
 const HEADER_BYTES: u64 = 256;
 
-/// The first line, without its line feed.
+/// Returns the script's first line, without the line feed.
 fn first_line(script: &Path) -> io::Result<Vec<u8>> {
     let mut header = Vec::new();
     File::open(script)?.take(HEADER_BYTES).read_to_end(&mut header)?;
@@ -24,28 +25,28 @@ fn first_line(script: &Path) -> io::Result<Vec<u8>> {
 /// Rejects a script that was saved in a Windows format.
 pub(crate) fn check(script: &Path) -> Result<()> {
     let why = match first_line(script).at("read", script)?[..] {
-        [b'#', b'!', .., b'\r'] => "has Windows (CRLF) line endings; convert it with dos2unix",
+        [b'#', b'!', .., b'\r'] => "the script has Windows (CRLF) line endings; convert it with dos2unix",
         [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
-            "begins with a byte order mark; convert it with dos2unix"
+            "the script begins with a byte order mark; convert it with dos2unix"
         }
         _ => return Ok(()),
     };
     Err(ImageError::input(script.display().to_string(), why))
 }
 
-/// The error for a script that could not be started.
+/// Converts a failure to start the script into a more specific error.
 pub(crate) fn start_error(script: &Path, source: io::Error) -> ImageError {
     let line = String::from_utf8_lossy(&first_line(script).unwrap_or_default()).into_owned();
     let interpreter = line.strip_prefix("#!").and_then(|rest| rest.split_whitespace().next());
     let why = match (Errno::from_io_error(&source), interpreter) {
-        (Some(Errno::NOENT), Some(interpreter)) => format!("its interpreter {interpreter} is not installed"),
-        (Some(Errno::NOEXEC), None) => "has no interpreter line such as #!/bin/sh".to_owned(),
+        (Some(Errno::NOENT), Some(interpreter)) => format!("the script's interpreter {interpreter} is not installed"),
+        (Some(Errno::NOEXEC), None) => "the script has no interpreter line such as #!/bin/sh".to_owned(),
         _ => return ImageError::Io { operation: "start", path: script.to_owned(), source },
     };
     ImageError::input(script.display().to_string(), why)
 }
 
-/// A warning for a directory whose `tar` script has lost its executable bit, and is therefore packed instead of run.
+/// Returns a warning if a directory overlay has a `tar` script that is not executable.
 pub(crate) fn not_executable(overlay: &Observed) -> Option<String> {
     let script = overlay.path.join("tar");
     let is_script = overlay.kind == OverlayKind::Directory

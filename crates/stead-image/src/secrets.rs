@@ -1,37 +1,37 @@
-//! Content that belongs to one machine and not into an image: keys and names that packages generate when they are
-//! installed, and private keys from any source.
+//! Keeps machine-specific secrets out of images.
 //!
-//! Owns the table of what is left out of a bootstrapped tree and how it is regenerated at boot, and the search for
-//! private keys. Keys in the user's own files are reported, never removed.
+//! Host keys and IDs that packages generate at install time are removed from a bootstrapped tree and, where possible,
+//! regenerated at boot. Private keys in the user's own files produce a warning but are never removed.
 
 use crate::tarball::{Entry, Kind};
 use std::io::{self, Read};
 use stead_model::{Recipe, recipe::Onboot};
 
-/// How an identity that was left out is regenerated.
+/// How a removed identity is regenerated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Renewal {
-    /// By this command at boot. It does nothing when the files exist.
+    /// This command runs at boot. It does nothing if the files exist.
     AtBoot(&'static [&'static str]),
-    /// Its program generates it when it is missing.
+    /// The owning software generates the files when they are missing.
     ByItself,
-    /// Not at all: the user provides it.
+    /// The user must provide the files.
     Never,
 }
 
-/// Files that belong to one machine.
+/// A set of files that must be unique to each machine.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Name of the step or unit that regenerates it.
+    /// Name of the boot step or systemd unit that regenerates the files.
     pub name: &'static str,
-    /// Its files; `*` matches anything within one path component.
+    /// Path patterns. `*` matches within one path component.
     pub files: &'static [&'static str],
-    /// How it is regenerated.
     pub renewal: Renewal,
 }
 
-/// What Debian's packages generate at installation. The rows with a renewal were tested: built, then regenerated in a
-/// chroot. The others are known from the packages' scripts and were not tested.
+/// The identities that Debian packages generate at install time.
+///
+/// The `AtBoot` entries were tested by building an image and regenerating them in a chroot. The others come from
+/// reading the packages' scripts and are untested.
 pub const IDENTITIES: &[Identity] = &[
     Identity {
         name: "ssh-host-keys",
@@ -84,12 +84,12 @@ pub const IDENTITIES: &[Identity] = &[
     Identity { name: "dbus-machine-id", files: &["var/lib/dbus/machine-id"], renewal: Renewal::ByItself },
 ];
 
-/// The row that an entry belongs to.
+/// Returns the identity that an entry belongs to, if any.
 pub fn identity(path: &str, kind: &Kind) -> Option<&'static Identity> {
     if *kind == Kind::Directory {
         return None;
     }
-    // Certificates are found through links whose names are hashes of the host name.
+    // Also match the hash symlinks to the snakeoil certificate, whose names are derived from the hostname.
     if let Kind::Symlink(target) = kind
         && path.starts_with("etc/ssl/certs/")
         && target.ends_with(b"ssl-cert-snakeoil.pem")
@@ -109,12 +109,13 @@ fn fits(path: &str, pattern: &str) -> bool {
     }
 }
 
-/// The rows of these names, in the table's order.
+/// Returns the identities with the given names, in table order.
 pub fn named(names: &[String]) -> impl Iterator<Item = &'static Identity> {
     IDENTITIES.iter().filter(|i| names.iter().any(|n| n == i.name))
 }
 
-/// Warnings about what a build left out. `renews`: the image is a node's, or has a systemd that runs units at boot.
+/// Returns a warning for each removed identity that will not be regenerated. `regenerates` is true if the image runs
+/// boot steps: a node, or an instance with systemd.
 pub fn warnings(left_out: &[String], renews: bool) -> Vec<String> {
     named(left_out)
         .filter_map(|identity| {
@@ -124,15 +125,15 @@ pub fn warnings(left_out: &[String], renews: bool) -> Vec<String> {
                 Renewal::AtBoot(command) => {
                     format!("the image has no systemd to run {} at boot", command.join(" "))
                 }
-                Renewal::Never => "nothing regenerates it at boot".to_owned(),
+                Renewal::Never => "it is not regenerated at boot".to_owned(),
             };
-            Some(format!("/{} belongs to one machine and was left out; {why}", identity.files[0]))
+            Some(format!("removed /{} because it must be unique to each machine; {why}", identity.files[0]))
         })
         .collect()
 }
 
-/// A node's recipe with the steps that regenerate what was left out of its base, before the recipe's own. A step of the
-/// recipe with the same name replaces a generated one.
+/// Returns the recipe with boot steps that regenerate the removed identities, placed before its own steps. A recipe
+/// step with the same name replaces the generated one.
 pub fn with_steps(recipe: &Recipe, left_out: &[String]) -> Recipe {
     let mut recipe = recipe.clone();
     let own = std::mem::take(&mut recipe.system.onboot);
@@ -152,7 +153,7 @@ pub fn with_steps(recipe: &Recipe, left_out: &[String]) -> Recipe {
     recipe
 }
 
-/// systemd units that regenerate what was left out of an instance's base, before any service starts that could use it.
+/// Returns systemd units that regenerate an instance's removed identities early in boot, before any service uses them.
 pub fn units(left_out: &[String]) -> Vec<(Entry, Vec<u8>)> {
     const UNITS: &str = "usr/lib/systemd/system";
     let mut entries = Vec::new();
@@ -183,17 +184,14 @@ pub fn units(left_out: &[String]) -> Vec<(Entry, Vec<u8>)> {
     entries
 }
 
-/// The largest file that is searched for private keys. Keys, bundles and configuration with keys in it are far smaller.
+/// Files larger than this are not scanned for private keys. Keys, bundles and configuration files are much smaller.
 const MAX_SEARCHED_BYTES: u64 = 1 << 20;
-/// The smallest file that is searched: an Ed25519 key in PKCS #8, the smallest, has 119 bytes as PEM.
+/// Files smaller than this are not scanned. The smallest key, Ed25519 in PKCS #8, is 119 bytes as PEM.
 const MIN_KEY_BYTES: u64 = 100;
-/// A first line of base64 shorter than this is an example in a text.
+/// A PEM body whose first line is shorter than this is treated as a placeholder in documentation.
 const MIN_LINE_BYTES: usize = 40;
 
-/// Passes an entry on; if it holds a private key, a warning is added to `found`.
-///
-/// # Errors
-/// Those of `data` and of `put`.
+/// Forwards an entry to `put`, and adds a warning to `found` if it contains a private key.
 pub fn inspect(
     entry: &Entry,
     data: &mut dyn Read,
@@ -206,7 +204,7 @@ pub fn inspect(
             data.take(len).read_to_end(&mut bytes)?;
             if let Some(kind) = private_key(&bytes) {
                 found.push(format!(
-                    "/{} holds a private key ({kind}), which everyone with the image can read",
+                    "/{} contains a private key ({kind}), which anyone with the image can read",
                     entry.name()
                 ));
             }
@@ -216,8 +214,8 @@ pub fn inspect(
     }
 }
 
-/// The kind of private key in a file, if any: in PEM, in OpenSSH's or PuTTY's format, or in base64 as in kubeconfigs.
-/// Programs and texts that only mention such keys do not count.
+/// Returns the type of private key in a file, if any. Detects PEM, OpenSSH and PuTTY keys, and base64-encoded PEM as in
+/// kubeconfigs. Files that only mention a key header do not match.
 pub fn private_key(bytes: &[u8]) -> Option<&'static str> {
     const BEGIN: &[u8] = b"-----BEGIN ";
     const KINDS: [(&[u8], &str); 7] = [
@@ -229,7 +227,7 @@ pub fn private_key(bytes: &[u8]) -> Option<&'static str> {
         (b"PRIVATE KEY", "PKCS #8"),
         (b"PGP PRIVATE KEY BLOCK", "PGP"),
     ];
-    // `-----BEGIN … PRIVATE KEY-----` in base64, when the key is encoded from its first byte.
+    // The base64 encodings of `-----BEGIN … PRIVATE KEY-----`, for keys that are encoded from their first byte.
     const IN_BASE64: [&[u8]; 4] = [
         b"LS0tLS1CRUdJTiBQUklWQVRFIEtFWS0tLS0t",
         b"LS0tLS1CRUdJTiBSU0EgUFJJVkFURSBLRVktLS0tL",
@@ -249,7 +247,7 @@ pub fn private_key(bytes: &[u8]) -> Option<&'static str> {
         {
             return Some(kind);
         }
-        // Of a run of dashes, only the last five can begin a header.
+        // In a run of dashes, only the last five can start a header.
         let run = rest.iter().take_while(|b| **b == b'-').count();
         rest = &rest[if run > 5 { run - 5 } else { run }..];
     }
@@ -270,8 +268,8 @@ fn is_base64(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"+/=".contains(&byte)
 }
 
-/// Whether a line of key material follows, after headers (`Proc-Type: …`) and empty lines. A line may also end with the
-/// escape `\n` of a JSON string.
+/// Returns whether key material follows, skipping PEM headers (`Proc-Type: …`) and empty lines. A JSON `\n` escape also
+/// counts as a line ending.
 fn is_body(mut bytes: &[u8]) -> bool {
     for _ in 0..8 {
         let Some(rest) =
@@ -284,7 +282,7 @@ fn is_body(mut bytes: &[u8]) -> bool {
         if line >= MIN_LINE_BYTES {
             return true;
         }
-        // A header, or an empty line.
+        // Skip a PEM header or an empty line.
         let end = rest.iter().take(200).position(|b| *b == b'\n' || *b == b'\\' || *b == b'\r');
         let Some(end) = end else { return false };
         if end > 0 && !rest[..end].contains(&b':') {
@@ -337,7 +335,7 @@ mod tests {
         let said = warnings(&left_out, true);
         assert_eq!(
             said,
-            ["/etc/munge/munge.key belongs to one machine and was left out; nothing regenerates it at boot"]
+            ["removed /etc/munge/munge.key because it must be unique to each machine; it is not regenerated at boot"]
         );
         assert_eq!(warnings(&left_out, false).len(), 3);
     }
@@ -373,7 +371,7 @@ mod tests {
         }
     }
 
-    /// Keys made by the programs themselves.
+    /// Uses a key generated by OpenSSL.
     #[test]
     fn private_keys_of_real_programs_are_found() {
         let dir = tempfile::tempdir().unwrap();

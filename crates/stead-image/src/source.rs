@@ -1,4 +1,4 @@
-//! Trees of files as checked entries, in an order that depends only on their names.
+//! Reads a directory tree as a stream of validated entries, in a deterministic order.
 
 use crate::{
     error::{ImageError, IoContext, Result},
@@ -11,16 +11,16 @@ use std::{
     path::Path,
 };
 
-/// Receives an entry and its contents.
+/// A callback that receives an entry and its contents.
 pub type Each<'a> = dyn FnMut(Entry, &mut dyn Read) -> Result<()> + 'a;
 
-/// Walks a directory, each directory before its contents, names in byte order. The directory itself comes first, with
-/// an empty path.
+/// Walks a directory depth-first, with names in byte order. The root comes first, with an empty path.
 ///
-/// Root owns everything unless `keep_owners`. Of extended attributes only file capabilities are kept.
+/// Everything is owned by root unless `keep_owners` is set. File capabilities are the only extended attributes that are
+/// kept.
 ///
 /// # Errors
-/// Something cannot be read, or is a device, a socket or a link that leads above the tree.
+/// Fails on a device node, named pipe or socket, and on a symlink that escapes the tree.
 pub fn walk_dir(root: &Path, keep_owners: bool, each: &mut Each<'_>) -> Result<()> {
     descend(root, Path::new(""), keep_owners, each)
 }
@@ -29,7 +29,7 @@ fn descend(root: &Path, relative: &Path, keep_owners: bool, each: &mut Each<'_>)
     let path = root.join(relative);
     let meta =
         if relative.as_os_str().is_empty() { fs::metadata(&path) } else { fs::symlink_metadata(&path) }
-            .at("look at", &path)?;
+            .at("stat", &path)?;
     let refuse = |why: &str| Err(ImageError::input(path.display().to_string(), why));
     let kind = meta.file_type();
     let (uid, gid) = if keep_owners { (meta.uid().into(), meta.gid().into()) } else { (0, 0) };
@@ -62,10 +62,10 @@ fn descend(root: &Path, relative: &Path, keep_owners: bool, each: &mut Each<'_>)
         return each(entry, &mut io::empty());
     }
     if !kind.is_file() {
-        return refuse("is a device node, a pipe or a socket, which an overlay must not contain");
+        return refuse("device nodes, named pipes and sockets are not allowed in an overlay");
     }
     let mut file = File::open(&path).at("open", &path)?;
-    let meta = file.metadata().at("look at", &path)?;
+    let meta = file.metadata().at("stat", &path)?;
     entry.kind = Kind::File(meta.len());
     let mut value = [0; 256];
     if let Ok(n) = rustix::fs::fgetxattr(&file, CAPABILITY, &mut value) {
@@ -74,5 +74,5 @@ fn descend(root: &Path, relative: &Path, keep_owners: bool, each: &mut Each<'_>)
     each(entry, &mut file)
 }
 
-/// The attribute that `setcap` writes.
+/// The extended attribute that `setcap` writes.
 const CAPABILITY: &str = "security.capability";

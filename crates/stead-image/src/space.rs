@@ -1,24 +1,21 @@
-//! Checks for free space before the work, so that it does not fail at its end.
+//! Checks for free disk space up front, so that a long build does not fail at the end.
 
 use crate::error::{ImageError, IoContext, Result};
 use std::path::Path;
 use stead_model::Bytes;
 
-/// Always left free, in bytes: a full disk harms more than the build.
+/// Bytes to always leave free, because a full disk also breaks other programs.
 const RESERVE: u64 = 64 << 20;
 
-/// Refuses when the filesystem of `dir` has less than `needed` bytes, plus a reserve, available.
-///
-/// # Errors
-/// [`ImageError::Space`].
+/// Fails with [`ImageError::Space`] unless the filesystem of `dir` has `needed` bytes available, plus a reserve.
 pub fn check(dir: &Path, needed: u64) -> Result<()> {
-    let stat = rustix::fs::statvfs(dir).at("look at", dir)?;
+    let stat = rustix::fs::statvfs(dir).at("stat", dir)?;
     let free = stat.f_bavail.saturating_mul(stat.f_frsize);
     let needed = needed.saturating_add(RESERVE);
     if free >= needed {
         return Ok(());
     }
-    // In whole MiB, for readability.
+    // Round down to MiB for readability.
     let mib = |b: u64| Bytes(b >> 20 << 20);
     Err(ImageError::Space { path: dir.to_owned(), free: mib(free), needed: mib(needed) })
 }

@@ -1,4 +1,4 @@
-//! Packs root layers: a stream of checked entries goes into mksquashfs; the same entries give the same bytes.
+//! Packs layers by streaming validated entries into mksquashfs. The output is reproducible.
 
 use crate::{
     error::{ImageError, IoContext, Result},
@@ -16,19 +16,19 @@ use std::{
 use stead_model::Artifact;
 use stead_os::Program;
 
-/// Timestamp of everything in an image, 2025-01-01T00:00:00Z: some programs take zero for "unset". Images differ by
-/// their digests, not by their times.
+/// The timestamp of every file in an image: 2025-01-01T00:00:00Z. It is not zero, because some programs treat zero as
+/// unset.
 pub const EPOCH: u64 = 1_735_689_600;
 
-/// zstd's level: 3 packs a 265 MB root in 3 s on two cores; higher levels take minutes to save a tenth of the size.
+/// Level 3 packs a 265 MB root filesystem in 3 s on two cores. Higher levels take minutes to save about 10%.
 const ZSTD_LEVEL: &str = "3";
 
 /// How a squashfs is compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Packing {
-    /// With zstd, for what is a node's root.
+    /// zstd, for the layers of a root filesystem.
     Small,
-    /// Not at all, for files that are compressed already. GRUB reads it, which knows no zstd.
+    /// No compression, for files that are already compressed. GRUB can read this, but not zstd.
     Plain,
 }
 
@@ -36,7 +36,7 @@ impl Packing {
     fn arguments(self) -> &'static [&'static str] {
         match self {
             Self::Small => &["-comp", "zstd", "-Xcompression-level", ZSTD_LEVEL],
-            // The compressor is only a name then, which GRUB has to know.
+            // Nothing is compressed, but the superblock must still name a compressor that GRUB supports.
             Self::Plain => {
                 &["-comp", "gzip", "-noI", "-noId", "-noD", "-noF", "-noX", "-no-fragments", "-b", "1M"]
             }
@@ -44,7 +44,7 @@ impl Packing {
     }
 }
 
-/// Arguments that pack a tar on standard input into `out`.
+/// Returns the mksquashfs command that packs a tar from stdin into `out`.
 pub fn invocation(out: &Path, packing: Packing) -> Program {
     let epoch = EPOCH.to_string();
     let args = ["-".into(), out.as_os_str().to_owned(), "-tar".into(), "-noappend".into()];
@@ -53,14 +53,14 @@ pub fn invocation(out: &Path, packing: Packing) -> Program {
         epoch.clone().into(),
         "-mkfs-time".into(),
         epoch.into(),
-        // Defaults for what the tar does not state.
+        // The tar does not describe the root directory.
         "-root-mode".into(),
         "0755".into(),
         "-root-uid".into(),
         "0".into(),
         "-root-gid".into(),
         "0".into(),
-        // Only NFS exports need the table.
+        // Only NFS exports need the export table.
         "-no-exports".into(),
         "-no-recovery".into(),
         "-no-progress".into(),
@@ -69,10 +69,7 @@ pub fn invocation(out: &Path, packing: Packing) -> Program {
     MKSQUASHFS.program().args(args).args(packing.arguments().iter().copied()).args(others)
 }
 
-/// Packs the entries that `fill` writes, and puts the result into the store.
-///
-/// # Errors
-/// Those of `fill`, or else those of mksquashfs.
+/// Packs the entries that `fill` writes, and moves the result into the store.
 pub(crate) fn pack(
     store: &Store,
     scratch: &Scratch,
@@ -82,10 +79,7 @@ pub(crate) fn pack(
     pack_as(Packing::Small, store, scratch, name, fill)
 }
 
-/// As [`pack`], compressed otherwise.
-///
-/// # Errors
-/// As [`pack`].
+/// Like [`pack`], with a choice of compression.
 pub(crate) fn pack_as(
     packing: Packing,
     store: &Store,
@@ -104,7 +98,7 @@ pub(crate) fn pack_as(
     let ended = match &filled {
         Ok(()) => sink.finish().map(drop),
         Err(_) => {
-            // Nothing of a refused archive is kept, so mksquashfs need not finish it.
+            // The output is discarded after an error, so do not wait for mksquashfs to finish.
             let _ = child.kill();
             Ok(())
         }
@@ -112,7 +106,7 @@ pub(crate) fn pack_as(
     let status = child.wait().at("wait for", MKSQUASHFS.name)?;
     let stderr = reader.join().unwrap_or_default();
     match filled {
-        // A broken pipe only means that mksquashfs failed; its own message says why.
+        // A broken pipe means that mksquashfs failed, so report its error instead.
         Err(e) if !is_broken_pipe(&e) => return Err(e),
         _ => tools::check(&program, status, &stderr)?,
     }
@@ -129,5 +123,5 @@ fn is_broken_pipe(e: &ImageError) -> bool {
     source.kind() == io::ErrorKind::BrokenPipe
 }
 
-/// Writer of entries into a squashfs.
+/// A writer that sends entries to mksquashfs.
 pub type Sink = Writer<BufWriter<ChildStdin>>;

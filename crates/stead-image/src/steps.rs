@@ -1,4 +1,4 @@
-//! The steps of a running build: a result comes from the cache or is made, and both are reported.
+//! Runs build steps through the store's cache and reports their progress.
 
 use crate::{
     error::Result,
@@ -9,57 +9,54 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::{sync::mpsc, thread, time::Instant};
 use stead_model::Digest;
 
-/// Progress of a running build.
+/// A progress event from a running build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Progress {
-    /// A step that is not cached starts.
+    /// An uncached step has started.
     Started {
-        /// Its name in the plan.
+        /// The step's name in the plan.
         step: String,
-        /// What it does.
+        /// A human-readable description.
         what: String,
     },
-    /// Progress of a step.
+    /// A status update from a running step.
     Note {
-        /// Its name.
         step: String,
-        /// A few words.
         text: String,
     },
-    /// Something the user should know about the image's contents, cached or not.
+    /// A warning about the image's contents. It is also emitted for cached steps.
     Warning {
-        /// One sentence.
         text: String,
     },
     /// A step succeeded.
     Done(StepReport),
 }
 
-/// Result of a step.
+/// The outcome of a successful step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StepReport {
-    /// Its name in the plan.
+    /// The step's name in the plan.
     pub step: String,
-    /// Its result came from the cache.
+    /// Whether the result came from the cache.
     pub cached: bool,
-    /// Its duration in milliseconds.
+    /// Duration in milliseconds.
     pub ms: u64,
 }
 
-/// Makes steps, and reports them.
+/// The context in which build steps run.
 pub(crate) struct Steps<'a> {
     pub store: &'a Store,
-    /// Anew, although their inputs are unchanged: those that ask a server.
+    /// Whether steps that download from a server should ignore the cache.
     pub refresh: bool,
-    /// Of what builds and downloads programs, which may take many minutes.
+    /// Cancels long-running child processes, such as Go builds and downloads.
     pub stopper: &'a Stopper,
     tell: &'a (dyn Fn(Progress) + Sync),
-    /// Begins the names of its steps, when they are parts of another's.
+    /// Prefix for the names of nested steps.
     prefix: String,
 }
 
-/// Makes steps on a thread of their own, while `progress` hears of them on the caller's.
+/// Runs `work` on a separate thread, and calls `progress` for its events on the calling thread.
 pub(crate) fn run<T: Send>(
     store: &Store,
     refresh: bool,
@@ -69,7 +66,8 @@ pub(crate) fn run<T: Send>(
     let (sender, receiver) = mpsc::channel();
     thread::scope(|scope| {
         let worker = scope.spawn(|| {
-            // Moved here, so that the channel ends with the worker. The receiver is gone only when the build is torn down.
+            // Move the sender into the worker, so that the channel closes when the worker returns. Sending fails only
+            // during teardown.
             let sender = sender;
             let tell = |event| drop(sender.send(event));
             work(Steps::new(store, refresh, &tell, &Stopper::default()))
@@ -80,7 +78,6 @@ pub(crate) fn run<T: Send>(
 }
 
 impl<'a> Steps<'a> {
-    /// Steps in this store. `tell` gets their progress.
     pub fn new(
         store: &'a Store,
         refresh: bool,
@@ -90,7 +87,7 @@ impl<'a> Steps<'a> {
         Self { store, refresh, stopper, tell, prefix: String::new() }
     }
 
-    /// The parts of the step `name`.
+    /// Returns a context for steps nested under the step `name`.
     pub fn within(&self, name: &str) -> Self {
         Self { prefix: format!("{}{name}/", self.prefix), ..*self }
     }
@@ -99,23 +96,23 @@ impl<'a> Steps<'a> {
         format!("{}{step}", self.prefix)
     }
 
-    /// Reports warnings.
     pub fn warn(&self, warnings: &[String]) {
         warnings.iter().for_each(|text| (self.tell)(Progress::Warning { text: text.clone() }));
     }
 
-    /// Reports the end of a step.
+    /// Reports that a step has finished.
     pub fn done(&self, step: &str, cached: bool, begun: Instant) {
         let ms = begun.elapsed().as_millis() as u64;
         (self.tell)(Progress::Done(StepReport { step: self.name(step), cached, ms }));
     }
 
-    /// Reports the progress of a step.
+    /// Reports a status update for a step.
     pub fn note(&self, step: &str, text: &str) {
         (self.tell)(Progress::Note { step: self.name(step), text: text.to_owned() });
     }
 
-    /// A step's result from the cache, or made now: once even when two builds need it.
+    /// Returns a step's cached result, or runs `make` and caches what it returns. If concurrent builds need the same
+    /// step, only one of them runs it.
     pub fn step<T: Serialize + DeserializeOwned>(
         &self,
         name: &str,

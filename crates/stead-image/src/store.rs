@@ -1,17 +1,18 @@
-//! The image store: blobs by digest, image names pointing at manifests, a cache of build results by their inputs.
+//! The content-addressed image store: blobs by digest, image names, and a cache of build steps.
 //!
 //! ```text
-//! DIR/blobs/sha256/<hex>    every artifact and manifest, read-only
-//! DIR/images/<name>         digest of the image's manifest, one line
-//! DIR/roots/<name>          cache keys its last build used, one a line: gc keeps them
+//! DIR/blobs/sha256/<hex>    artifacts and manifests, read-only
+//! DIR/images/<name>         digest of the image's manifest
+//! DIR/roots/<name>          cache keys of the image's last build, which gc keeps
 //! DIR/cache/<hex>.json      result of a build step, by the hash of its inputs
-//! DIR/stat/<hex>.json       digests of source files by what stat says of them
-//! DIR/kernels/              source of kernels, and builds of them that were cut short
-//! DIR/tmp/<random>/         work in progress, each locked by its owner
+//! DIR/stat/<hex>.json       digests of source files, by their stat(2) data
+//! DIR/kernels/              kernel sources and interrupted kernel builds
+//! DIR/tmp/<random>/         scratch directories, each locked by its owner
 //! DIR/lock                  shared by builds, exclusive for gc
-//! DIR/locks/<key>           one build of a thing at a time
+//! DIR/locks/<key>           serializes builds of the same result
 //! ```
-//! A blob appears only when complete: written below `tmp`, synced, renamed. Does not know how blobs are made.
+//!
+//! A blob is written under `tmp`, synced and then renamed, so the store never contains a partial blob.
 
 use crate::{
     digest::{self, HashWriter},
@@ -32,70 +33,65 @@ use stead_model::{
 };
 use stead_os::mountinfo;
 
-/// The largest manifest, pointer or cache entry that is read, in bytes: a manifest lists a few hundred packages.
+/// Size limit for a manifest, name file or cache entry. A typical manifest lists a few hundred packages.
 const MAX_JSON_BYTES: u64 = 16 << 20;
-/// Age after which a temporary file is removed: its writer renames it within milliseconds, or is dead.
+/// Age at which a temporary file counts as abandoned. A live writer renames it within milliseconds.
 const STALE_FILE: std::time::Duration = std::time::Duration::from_secs(3600);
 
-/// An open store.
+/// A handle to an image store.
 #[derive(Debug, Clone)]
 pub struct Store {
     dir: PathBuf,
 }
 
-/// One image, as `list` returns it.
+/// An image in the output of [`Store::list`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ImageSummary {
-    /// Its name.
     pub name: ImageName,
-    /// Digest of its manifest.
+    /// Digest of the manifest.
     pub digest: Digest,
-    /// Its manifest.
     pub manifest: Manifest,
-    /// Bytes of all its artifacts, each counted once.
+    /// Total size of the image's distinct artifacts.
     pub size: Bytes,
 }
 
-/// Result of a garbage collection.
+/// The result of a garbage collection.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct GcReport {
-    /// Blobs removed.
+    /// Number of blobs removed.
     pub blobs: u64,
-    /// Their bytes.
+    /// Disk space freed.
     pub freed: Bytes,
-    /// Cache entries removed.
+    /// Number of cache entries removed.
     pub cache_entries: u64,
-    /// Blobs kept.
+    /// Number of blobs kept.
     pub kept: u64,
 }
 
-/// What `verify` found.
+/// The result of [`Store::verify`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct VerifyReport {
     /// Digest of the manifest.
     pub digest: Digest,
     /// Number of artifacts that match their digest.
     pub good: u64,
-    /// Missing or damaged artifacts, one sentence each.
+    /// A message for each missing or corrupt artifact.
     pub bad: Vec<String>,
 }
 
 impl Store {
-    /// Its folders, those that others stand in with them.
+    /// The store's subdirectories.
     pub(crate) const FOLDERS: [&str; 7] =
         ["blobs/sha256", "images", "roots", "cache", "stat", "tmp", "locks"];
 
-    /// Opens the store in `dir`, creates it if it is missing, and removes the remains of dead builds.
-    ///
-    /// # Errors
-    /// The directory cannot be made or used.
+    /// Opens the store in `dir`, creating it if necessary. Also removes scratch directories left by killed builds.
     pub fn open(dir: &Path) -> Result<Self> {
         let dir = std::path::absolute(dir).at("resolve", dir)?;
-        // The last one shows that all are there.
+        // `locks` is created last, so all subdirectories exist if it does.
         if !dir.join("locks").is_dir() {
             for sub in Self::FOLDERS {
                 let path = dir.join(sub);
-                fs::DirBuilder::new().recursive(true).mode(0o755).create(&path).at("make", &path)?;
+                fs::DirBuilder::new().recursive(true).mode(0o755).create(&path).at("create", &path)?;
             }
         }
         let store = Self { dir };
@@ -103,25 +99,24 @@ impl Store {
         Ok(store)
     }
 
-    /// The directory of artifacts: files named by the hexadecimal digits of their digest.
+    /// Returns the blob directory. Each file in it is named by its hexadecimal digest.
     pub fn blob_dir(&self) -> PathBuf {
         self.dir.join("blobs/sha256")
     }
 
-    /// Its directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The path of the blob with this digest.
+    /// Returns the path of the blob with this digest.
     pub fn blob(&self, digest: &Digest) -> PathBuf {
         self.dir.join("blobs/sha256").join(digest.hex())
     }
 
-    /// The manifest of an image.
+    /// Returns the digest and contents of an image's manifest.
     ///
     /// # Errors
-    /// [`ImageError::NoImage`], or the store is damaged.
+    /// Returns [`ImageError::NoImage`] if no image has this name.
     pub fn manifest(&self, name: &ImageName) -> Result<(Digest, Manifest)> {
         let path = self.dir.join("images").join(name.as_str());
         let text = match read_small(&path) {
@@ -137,10 +132,8 @@ impl Store {
         Ok((digest, manifest))
     }
 
-    /// The manifest with this digest: also that of an image whose name leads to another by now.
-    ///
-    /// # Errors
-    /// The store is damaged, or [`Store::gc`] has removed it.
+    /// Returns the manifest with this digest. This works even if the image's name now points to a newer build, until
+    /// [`Store::gc`] removes it.
     pub fn manifest_of(&self, digest: &Digest) -> Result<Manifest> {
         let json = read_small(&self.blob(digest))?;
         let damaged = |why: &str| ImageError::Damaged { what: format!("manifest {} {why}", digest.short()) };
@@ -153,10 +146,7 @@ impl Store {
         })
     }
 
-    /// Copies what this store lacks of an image of another one, by its manifest's digest.
-    ///
-    /// # Errors
-    /// Neither has all of it.
+    /// Copies an image from another store, given its manifest digest. Blobs that this store already has are skipped.
     pub fn take(&self, from: &Self, image: &Digest) -> Result<()> {
         let _shared = self.share()?;
         let scratch = self.scratch()?;
@@ -167,20 +157,17 @@ impl Store {
         let manifest = self.manifest_of(image).or_else(|_| from.manifest_of(image))?;
         artifacts(&manifest).iter().try_for_each(|(_, artifact)| bring(&artifact.digest))?;
         manifest.boot.iter().try_for_each(|boot| self.make_executable(&boot.stead_node.digest))?;
-        // Last: where it is, all is there.
+        // Copy the manifest last, so that its presence implies that all blobs are present.
         bring(image)
     }
 
-    /// For `stead-node`, the only blob that is run from the store.
+    /// Sets the execute bit on a blob. Only `stead-node` is run from the store.
     pub(crate) fn make_executable(&self, digest: &Digest) -> Result<()> {
         let path = self.blob(digest);
         fs::set_permissions(&path, fs::Permissions::from_mode(0o555)).at("make executable", &path)
     }
 
-    /// Names an image of this store, and replaces an older meaning of the name.
-    ///
-    /// # Errors
-    /// The store lacks the image, or the name cannot be written.
+    /// Points `name` at an image in this store, replacing any previous target.
     pub fn name(&self, name: &ImageName, image: &Digest) -> Result<()> {
         self.manifest_of(image)?;
         let pointer = format!("{image}\n");
@@ -188,10 +175,8 @@ impl Store {
         write_if_changed(&self.dir.join("tmp"), &path, pointer.as_bytes())
     }
 
-    /// The images that a newer Stead built, each with the error that reading it gives. [`Store::list`] leaves them out.
-    ///
-    /// # Errors
-    /// The store cannot be listed.
+    /// Returns the images that a newer Stead built, each with the error from reading it. [`Store::list`] omits these
+    /// images.
     pub fn newer_images(&self) -> Result<Vec<(ImageName, ImageError)>> {
         let newer = |name: ImageName| match self.manifest(&name) {
             Err(error @ ImageError::Newer { .. }) => Some((name, error)),
@@ -200,7 +185,7 @@ impl Store {
         Ok(self.image_names()?.into_iter().filter_map(newer).collect())
     }
 
-    /// Every image that this release can read, by name.
+    /// Returns all images that this release can read, sorted by name.
     pub fn list(&self) -> Result<Vec<ImageSummary>> {
         let mut out = Vec::new();
         for name in self.image_names()? {
@@ -227,7 +212,7 @@ impl Store {
         Ok(names)
     }
 
-    /// Names in one of the store's directories.
+    /// Returns the sorted file names in a subdirectory of the store.
     fn entries(&self, sub: &str) -> Result<Vec<String>> {
         let dir = self.dir.join(sub);
         let mut out = Vec::new();
@@ -240,10 +225,7 @@ impl Store {
         Ok(out)
     }
 
-    /// Removes an image's name. Its blobs stay until [`Store::gc`].
-    ///
-    /// # Errors
-    /// [`ImageError::NoImage`].
+    /// Removes an image's name. Its blobs stay until [`Store::gc`] runs.
     pub fn remove(&self, name: &ImageName) -> Result<()> {
         let path = self.dir.join("images").join(name.as_str());
         match fs::remove_file(&path) {
@@ -256,21 +238,21 @@ impl Store {
         Ok(())
     }
 
-    /// Whether builds run, for which [`Store::gc`] waits.
-    ///
-    /// # Errors
-    /// The lock cannot be opened.
+    /// Returns whether a build is running, in which case [`Store::gc`] would block.
     pub fn is_building(&self) -> Result<bool> {
         let path = self.dir.join("lock");
         let lock = File::options().create(true).truncate(false).write(true).open(&path).at("open", &path)?;
         Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err())
     }
 
-    /// Removes every blob that no image, no cache entry of an image's last build, and nothing in `keep` (what clusters
-    /// use: digests of layers, kernels, manifests) refers to. Waits for running builds to end.
+    /// Removes unreferenced blobs and cache entries, after waiting for running builds to finish.
+    ///
+    /// A blob is kept if it belongs to a named image, to a cache entry of an image's last build, or to `keep`, which
+    /// lists the layers, kernels and manifests that clusters use.
     ///
     /// # Errors
-    /// [`ImageError::Newer`], before anything is removed: this release cannot know which blobs such an image needs.
+    /// Fails with [`ImageError::Newer`] before removing anything if a newer Stead built one of the images, because its
+    /// blobs cannot be determined.
     pub fn gc(&self, keep: &BTreeSet<Digest>) -> Result<GcReport> {
         let _alone = self.lock_file(&self.dir.join("lock"), FlockOperation::LockExclusive)?;
         if let Some((_, error)) = self.newer_images()?.pop() {
@@ -286,13 +268,13 @@ impl Store {
         }
         for digest in keep {
             blobs.insert(digest.hex().to_owned());
-            // A manifest in use keeps what it lists, although no image name points to it any more.
+            // A manifest in use keeps its blobs, even if no image name points to it.
             match self.manifest_of(digest) {
                 Ok(manifest) => {
                     blobs.extend(artifacts(&manifest).into_iter().map(|(_, a)| a.digest.hex().to_owned()));
                 }
                 Err(error @ ImageError::Newer { .. }) => return Err(error),
-                // The digest is that of a layer or a kernel.
+                // The digest refers to a layer or a kernel, not to a manifest.
                 Err(_) => {}
             }
         }
@@ -326,7 +308,7 @@ impl Store {
         report.freed.0 += tree_bytes(&kernels);
         remove_tree(&kernels)?;
         for dir in ["stat", "locks"] {
-            // `.tmp` is locked without the store's lock, so it may be held now.
+            // Skip `.tmp`: it is locked independently of the store lock, so it may be held right now.
             for name in self.entries(dir)?.iter().filter(|n| !n.starts_with('.')) {
                 let _ = fs::remove_file(self.dir.join(dir).join(name));
             }
@@ -334,7 +316,7 @@ impl Store {
         Ok(report)
     }
 
-    /// Reads every artifact of an image and compares it with its digest.
+    /// Checks every artifact of an image against its digest.
     pub fn verify(&self, name: &ImageName) -> Result<VerifyReport> {
         let (digest, manifest) = self.manifest(name)?;
         let mut report = VerifyReport { digest, good: 0, bad: Vec::new() };
@@ -342,7 +324,7 @@ impl Store {
             match digest::of_file(&self.blob(&artifact.digest)) {
                 Ok((found, _)) if found == artifact.digest => report.good += 1,
                 Ok((found, len)) => report.bad.push(format!(
-                    "{what}: has {len} bytes with digest {found} instead of {} bytes with {}",
+                    "{what}: found {len} bytes with digest {found}, expected {} bytes with digest {}",
                     artifact.size.0, artifact.digest
                 )),
                 Err(ImageError::Io { source, .. }) => {
@@ -354,21 +336,21 @@ impl Store {
         Ok(report)
     }
 
-    // ---- used by builds --------------------------------------------------------------------------------------------
 
-    /// Lock held by a build, so that no collection runs meanwhile.
+    /// Takes the shared store lock, which blocks garbage collection until the returned file is dropped.
     pub(crate) fn share(&self) -> Result<File> {
         self.lock_file(&self.dir.join("lock"), FlockOperation::LockShared)
     }
 
-    /// Where kernels are built: what is in it is worth only time, and gc removes it.
+    /// Returns the directory for kernel builds, creating it if necessary. It holds only intermediate files, which gc
+    /// removes.
     pub(crate) fn kernels(&self) -> Result<PathBuf> {
         let dir = self.dir.join("kernels");
-        fs::create_dir_all(&dir).at("make", &dir)?;
+        fs::create_dir_all(&dir).at("create", &dir)?;
         Ok(dir)
     }
 
-    /// Lock held while the result with this key is made, so that it is made once.
+    /// Takes the exclusive lock for a cache key, so that concurrent builds produce each result only once.
     pub(crate) fn lock(&self, key: &str) -> Result<File> {
         self.lock_file(&self.dir.join("locks").join(key), FlockOperation::LockExclusive)
     }
@@ -379,10 +361,10 @@ impl Store {
         Ok(file)
     }
 
-    /// A directory for work in progress, removed when dropped, or by a later `open` when its owner died.
+    /// Creates a scratch directory. It is removed on drop, or by a later [`Store::open`] if this process dies.
     pub(crate) fn scratch(&self) -> Result<Scratch> {
         let root = self.dir.join("tmp");
-        // The sweeper holds the same lock: between its creation and its lock the directory would look abandoned.
+        // `sweep` takes the same lock. Otherwise it could remove the directory before it is locked.
         let _guard = self.lock_file(&self.dir.join("locks/.tmp"), FlockOperation::LockExclusive)?;
         let dir = tempfile::Builder::new()
             .prefix("w")
@@ -395,7 +377,7 @@ impl Store {
         Ok(Scratch { dir, _held: held })
     }
 
-    /// Removes scratch directories whose owner is gone.
+    /// Removes scratch directories whose owner has exited.
     fn sweep(&self) -> Result<()> {
         let tmp = self.dir.join("tmp");
         if fs::read_dir(&tmp).at("list", &tmp)?.next().is_none() {
@@ -403,7 +385,7 @@ impl Store {
         }
         let path = self.dir.join("locks/.tmp");
         let guard = match File::options().create(true).truncate(false).write(true).open(&path) {
-            // Who may only read the store leaves its remains to others.
+            // A user with read-only access to the store skips the cleanup.
             Err(e)
                 if matches!(
                     e.kind(),
@@ -421,7 +403,7 @@ impl Store {
             let dir = tmp.join(name);
             let Ok(meta) = fs::symlink_metadata(&dir) else { continue };
             if !meta.is_dir() {
-                // A file that another process is writing exists only for a moment.
+                // A recent file may still belong to another process's atomic write.
                 let old = meta.modified().ok().and_then(|t| t.elapsed().ok()).is_some_and(|a| a > STALE_FILE);
                 if old {
                     let _ = fs::remove_file(&dir);
@@ -446,14 +428,14 @@ impl Store {
             fs::remove_file(file).at("remove", file)?;
         } else {
             handle.sync_all().at("sync", file)?;
-            fs::rename(file, &target).at("put into the store", file)?;
+            fs::rename(file, &target).at("move into the store", file)?;
             let blobs = self.dir.join("blobs/sha256");
             stead_files::sync_dir(&blobs).at("sync", blobs)?;
         }
         Ok(Artifact { digest, size: Bytes(size) })
     }
 
-    /// Stores bytes.
+    /// Writes `bytes` to the store as a blob.
     pub(crate) fn put(&self, bytes: &[u8]) -> Result<Artifact> {
         let digest = digest::of_bytes(bytes);
         let size = bytes.len() as u64;
@@ -468,14 +450,14 @@ impl Store {
     pub(crate) fn copy_in(&self, source: &Path, scratch: &Scratch) -> Result<Artifact> {
         let mut from = File::open(source).at("open", source)?;
         let path = scratch.path("copy");
-        let to = File::create(&path).at("make", &path)?;
+        let to = File::create(&path).at("create", &path)?;
         let mut to = HashWriter::new(to);
         io::copy(&mut from, &mut to).at("copy", source)?;
         drop(to.finish());
         self.adopt(&path)
     }
 
-    /// The result of a step, if it is cached and all its blobs exist.
+    /// Returns the cached result of a step, provided that all its blobs still exist.
     pub(crate) fn cached<T: DeserializeOwned>(&self, key: &Digest) -> Option<T> {
         let json = read_small(&self.cache_path(key)).ok()?;
         let entry: CacheFile = serde_json::from_str(&json).ok()?;
@@ -485,7 +467,7 @@ impl Store {
         serde_json::from_value(entry.result).ok()
     }
 
-    /// Caches the result of a step and the blobs it needs.
+    /// Caches the result of a step, along with the blobs that it references.
     pub(crate) fn remember<T: Serialize>(&self, key: &Digest, blobs: Vec<Digest>, result: &T) -> Result<()> {
         let result = serde_json::to_value(result).expect("results are plain data");
         let json = serde_json::to_vec(&CacheFile { blobs, result }).expect("plain data");
@@ -496,7 +478,7 @@ impl Store {
         self.dir.join("cache").join(format!("{}.json", key.hex()))
     }
 
-    /// Stores a manifest and points the image's name to it.
+    /// Stores a manifest and points the image's name at it. `keys` are the cache entries that gc must keep.
     pub(crate) fn publish(&self, manifest: &Manifest, keys: &[Digest]) -> Result<Digest> {
         let json =
             format::encode(manifest).and_then(|json| serde_json::to_vec_pretty(&json)).expect("plain data");
@@ -511,14 +493,14 @@ impl Store {
     }
 }
 
-/// A cached result.
+/// A cache entry as stored on disk.
 #[derive(Serialize, Deserialize)]
 struct CacheFile {
     blobs: Vec<Digest>,
     result: serde_json::Value,
 }
 
-/// Every artifact of a manifest, with its description.
+/// Returns every artifact of a manifest, each with a label for messages.
 pub fn artifacts(manifest: &Manifest) -> Vec<(String, Artifact)> {
     let mut out: Vec<(String, Artifact)> = manifest
         .layers
@@ -542,47 +524,46 @@ pub fn artifacts(manifest: &Manifest) -> Vec<(String, Artifact)> {
     out
 }
 
-/// A directory for work in progress.
+/// A temporary directory in the store, removed on drop.
 #[derive(Debug)]
 pub(crate) struct Scratch {
     dir: PathBuf,
     _held: File,
 }
 impl Scratch {
-    /// The directory itself.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
-    /// A path in it.
+    /// Returns the path of `name` inside the directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 }
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // If this fails, the next open sweeps it.
+        // If this fails, the next `Store::open` removes the directory.
         let _ = remove_tree(&self.dir);
     }
 }
 
-/// Removes a tree without ever leaving its filesystem: a killed bootstrap may have left /proc or /sys mounted in it,
-/// which are unmounted first.
+/// Removes a directory tree without crossing into other filesystems. Mounts inside it, such as /proc or /sys from a
+/// killed bootstrap, are unmounted first.
 fn remove_tree(dir: &Path) -> Result<()> {
-    // Without /proc the mounts are unknown; the check below finds them, and nothing is removed.
+    // Without /proc there is no mount table. The device check below then finds any mounts and stops the removal.
     let mounts = mountinfo::read().unwrap_or_default();
     let mut below: Vec<PathBuf> = mounts.into_iter().map(|m| m.at).filter(|at| at.starts_with(dir)).collect();
-    // Later mounts cover earlier ones, so they are unmounted first.
+    // Later mounts cover earlier ones, so unmount them first.
     below.reverse();
     below.sort_by_key(|p| std::cmp::Reverse(p.components().count()));
     for mount in below {
         rustix::mount::unmount(&mount, rustix::mount::UnmountFlags::DETACH).at("unmount", &mount)?;
     }
-    let device = fs::symlink_metadata(dir).at("look at", dir)?.dev();
+    let device = fs::symlink_metadata(dir).at("stat", dir)?.dev();
     refuse_other_devices(dir, device)?;
     fs::remove_dir_all(dir).at("remove", dir)
 }
 
-/// Bytes of the files below a directory.
+/// Returns the total size of the files under a directory.
 fn tree_bytes(dir: &Path) -> u64 {
     let of = |entry: fs::DirEntry| match entry.metadata() {
         Ok(meta) if meta.is_dir() => tree_bytes(&entry.path()),
@@ -594,7 +575,7 @@ fn tree_bytes(dir: &Path) -> u64 {
 fn refuse_other_devices(dir: &Path, device: u64) -> Result<()> {
     for entry in fs::read_dir(dir).at("list", dir)? {
         let entry = entry.at("list", dir)?;
-        let meta = entry.metadata().at("look at", entry.path())?;
+        let meta = entry.metadata().at("stat", entry.path())?;
         if meta.is_dir() {
             if meta.dev() != device {
                 let source = io::Error::other("another filesystem is mounted there");
@@ -622,5 +603,5 @@ fn write_if_changed(tmp: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
 
 pub(crate) fn write_atomically(tmp: &Path, path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     stead_files::write_by_way_of(tmp, path, bytes, mode, stead_files::Durability::Durable)
-        .at("put into the store", path)
+        .at("write", path)
 }

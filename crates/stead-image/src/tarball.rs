@@ -1,8 +1,7 @@
-//! Reads untrusted tar archives: every entry is checked before anything uses it.
+//! Validates the entries of untrusted tar archives, and writes validated entries as a reproducible tar.
 //!
-//! Owns what an entry is and which entries are refused. Nothing here writes to disk: layers are made by streaming
-//! checked entries into a squashfs, so a hostile archive never reaches a filesystem. Pure over [`Read`]; the format
-//! itself is in [`crate::members`].
+//! Nothing here touches the disk. Layers are built by streaming entries into mksquashfs, so a malicious archive is
+//! never extracted to a filesystem. [`crate::members`] parses the tar format.
 
 use crate::{
     compression::Damage,
@@ -13,70 +12,67 @@ use std::{
     io::{self, Read},
 };
 
-/// An archive was refused or could not be read.
+/// An error from reading or validating a tar archive.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TarError {
-    /// An entry breaks a rule.
+    /// An entry violates the policy.
     #[error("entry {entry:?} {why}")]
     Refused {
-        /// The entry's name as it stands in the archive.
+        /// The entry's name as stored in the archive.
         entry: String,
-        /// What is wrong with it.
+        /// A phrase that follows the name, such as "is a device node".
         why: String,
     },
-    /// The archive exceeds a bound of the policy.
-    #[error("it has more than {limit} {what}")]
+    /// The archive exceeds a size limit.
+    #[error("the archive has more than {limit} {what}")]
     TooLarge {
-        /// `entries` or `bytes`.
+        /// The unit of the limit, such as `entries` or `bytes`.
         what: &'static str,
-        /// The policy's bound.
         limit: u64,
     },
-    /// The archive's own structure is broken.
+    /// The archive is not a well-formed tar.
     #[error("{what}")]
     Broken {
-        /// Where and how.
         what: String,
     },
-    /// The archive cannot be read, or its compressed data is damaged.
-    #[error("it cannot be read")]
+    /// Reading or decompressing the archive failed.
+    #[error("cannot read the archive")]
     Read(#[source] io::Error),
-    /// The entries could not be written on.
-    #[error("its entries cannot be written")]
+    /// The consumer of the entries failed.
+    #[error("cannot write the archive's entries")]
     Write(#[source] io::Error),
 }
 
-/// Treatment of device nodes.
+/// How to handle device nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Devices {
-    /// An archive with one is refused.
+    /// Reject the archive.
     Refuse,
-    /// Those below `dev/` are left out, since nodes make their own; others are refused.
+    /// Skip devices under `dev/`, since nodes create their own. Reject all others.
     DropBelowDev,
 }
 
-/// What an archive may contain.
+/// Rules for the contents of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TarPolicy {
-    /// Device nodes.
     pub devices: Devices,
-    /// `bin/x`, `lib/x`, `var/run/x` and the like become `usr/bin/x`, `usr/lib/x`, `run/x`: in a layer, a directory of that
-    /// name would hide the link that the base has there.
+    /// Whether to rewrite `bin/x`, `lib/x`, `var/run/x` and similar paths to `usr/bin/x`, `usr/lib/x` and `run/x`.
+    /// Otherwise a directory in the layer would hide the base's symlink of the same name.
     pub merge_usr: bool,
-    /// A layer of an OCI image: whiteouts (`.wh.NAME`) are interpreted, absolute names mean the image's root, and links
-    /// may lead above the root, which for the kernel is the root again.
+    /// Whether this is an OCI layer. If so, whiteouts (`.wh.NAME`) are interpreted, absolute names are relative to the
+    /// image's root, and symlinks may point above the root, which the kernel resolves to the root itself.
     pub oci: bool,
-    /// A digest covers every byte: an archive without an end marker is as its author left it, not truncated.
+    /// Whether a digest covers the archive. If so, a missing end marker does not indicate truncation.
     pub sealed: bool,
-    /// Most entries.
     pub max_entries: u64,
-    /// Most bytes of file contents, together.
+    /// Limit on the total size of file contents.
     pub max_bytes: u64,
 }
 
 impl TarPolicy {
-    /// For overlays. The bounds are ten times the largest known distribution root, and far below the size of a disk.
+    /// The policy for overlays. The limits are about ten times the size of the largest known distribution root
+    /// filesystem.
     pub const OVERLAY: Self = Self {
         devices: Devices::Refuse,
         merge_usr: true,
@@ -85,63 +81,58 @@ impl TarPolicy {
         max_entries: 1_000_000,
         max_bytes: 16 << 30,
     };
-    /// For base root filesystems.
+    /// The policy for base root filesystems.
     pub const BASE: Self = Self { devices: Devices::DropBelowDev, merge_usr: false, ..Self::OVERLAY };
-    /// For layers of an OCI image.
+    /// The policy for OCI image layers.
     pub const OCI: Self = Self { oci: true, sealed: true, ..Self::BASE };
 }
 
-/// Kind of an entry.
+/// The type of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Kind {
-    /// A directory.
     Directory,
-    /// A file of this many bytes.
+    /// A regular file with its size in bytes.
     File(u64),
-    /// A symbolic link to this target.
+    /// A symlink with its target.
     Symlink(Vec<u8>),
-    /// Another name of the file at this path (relative to the root).
+    /// A hard link with its target, relative to the root.
     Hardlink(Vec<u8>),
-    /// A named pipe.
     Fifo,
-    /// OCI: removes what lower layers have at this path.
+    /// An OCI whiteout, which removes this path from lower layers.
     Whiteout,
-    /// OCI: removes what lower layers have in this directory.
+    /// An OCI opaque marker, which removes this directory's contents from lower layers.
     Opaque,
 }
 
-/// One entry of a root filesystem.
+/// A validated entry of a root filesystem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Path relative to the root, without `.` or empty parts; empty for the root itself.
+    /// The normalized path relative to the root, or empty for the root itself.
     pub path: Vec<u8>,
-    /// Its kind.
     pub kind: Kind,
     /// Permission bits.
     pub mode: u32,
-    /// Owner.
     pub uid: u64,
-    /// Group.
     pub gid: u64,
     /// Extended attributes, sorted by name.
     pub xattrs: Vec<(String, Vec<u8>)>,
 }
 
 impl Entry {
-    /// A directory owned by root.
+    /// Returns a directory entry owned by root.
     pub fn directory(path: &[u8], mode: u32) -> Self {
         Self { path: path.to_vec(), kind: Kind::Directory, mode, uid: 0, gid: 0, xattrs: Vec::new() }
     }
-    /// Path as text, for messages.
+    /// Returns the path as text, for messages.
     pub fn name(&self) -> String {
         String::from_utf8_lossy(&self.path).into_owned()
     }
 }
 
-/// Linux's limits: a file with a longer name or path cannot be created.
+/// Linux cannot create a file with a longer name or path.
 const MAX_NAME_BYTES: usize = 255;
 const MAX_PATH_BYTES: usize = 4095;
-/// Deepest path: a deeper tree is malicious.
+/// Maximum path depth. Only a malicious archive nests deeper.
 const MAX_DEPTH: usize = 100;
 
 pub(crate) fn refused(entry: &[u8], why: impl Into<String>) -> TarError {
@@ -149,10 +140,9 @@ pub(crate) fn refused(entry: &[u8], why: impl Into<String>) -> TarError {
     TarError::Refused { entry: String::from_utf8_lossy(&shown).into_owned(), why: why.into() }
 }
 
-/// Walks an archive to its last byte: each entry, checked by itself, is passed to `each` with its contents.
+/// Reads an archive to its end and calls `each` with every entry and its contents.
 ///
-/// # Errors
-/// [`TarError`]; an error of `each` becomes [`TarError::Write`].
+/// Entries are validated individually. Use [`Tree`] to check them against each other.
 pub fn walk(
     reader: impl Read,
     policy: &TarPolicy,
@@ -160,7 +150,8 @@ pub fn walk(
 ) -> Result<(), TarError> {
     let mut members = Members::new(reader);
     let walked = walk_members(&mut members, policy, each);
-    // Damaged compressed data looks malformed before its checksum is reached: the damage is reported instead.
+    // Corrupt compressed data can look like a malformed tar before the checksum is reached. Read on, and report the
+    // corruption if there is any.
     if let Err(TarError::Refused { .. } | TarError::Broken { .. }) = &walked
         && let Err(e) = members.drain(policy.max_bytes)
         && Damage::is_in(&e)
@@ -193,14 +184,14 @@ fn walk_members<R: Read>(
     members.finish(policy.sealed, policy.max_bytes)
 }
 
-/// Checks one member against the policy; `None` when it is left out.
+/// Validates one member against the policy. Returns `None` if the member is skipped.
 fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError> {
     use tar::EntryType as T;
     let name = &member.name[..];
     let clean = |path: &[u8]| clean(if policy.oci { relative(path) } else { path });
     let mut path = clean(name)?;
     let need_link = || match &member.link[..] {
-        b"" => Err(refused(name, "links to nothing")),
+        b"" => Err(refused(name, "is a link with an empty target")),
         link => Ok(link),
     };
     let directory = member.kind == T::Directory || (member.kind.is_file() && name.ends_with(b"/"));
@@ -218,7 +209,7 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
         T::Link => {
             let target = need_link()?;
             let mut target =
-                clean(target).map_err(|_| refused(name, "is a hard link that leaves the root"))?;
+                clean(target).map_err(|_| refused(name, "is a hard link that escapes the root"))?;
             if policy.merge_usr {
                 target = merge_usr(target, false);
             }
@@ -227,23 +218,23 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
         T::Fifo => Kind::Fifo,
         T::Char | T::Block => {
             return match policy.devices {
-                // overlayfs's own whiteouts are devices too, but OCI layers do not contain them.
+                // overlayfs represents whiteouts as devices, but OCI layers use `.wh.` files instead.
                 Devices::DropBelowDev if path.starts_with(b"dev/") => Ok(None),
                 _ => Err(refused(name, "is a device node")),
             };
         }
-        other => return Err(refused(name, format!("is of unknown type {:?}", other.as_byte() as char))),
+        other => return Err(refused(name, format!("has unknown type {:?}", other.as_byte() as char))),
     };
     if path.is_empty() && kind != Kind::Directory {
         return Err(refused(name, "replaces the root"));
     }
     let (mode, uid, gid) = (member.mode & 0o7777, member.uid, member.gid);
     if u32::try_from(uid).is_err() || u32::try_from(gid).is_err() {
-        return Err(refused(name, "has an owner that is out of range"));
+        return Err(refused(name, "has a uid or gid that is out of range"));
     }
     if policy.oci {
         if is_of_aufs(&path) {
-            // Docker kept what has several names there, and listed the names as links to it.
+            // AUFS stored hard-linked files in this directory, and other entries link to them.
             let linked = path.starts_with(b".wh..wh.plnk/") && matches!(kind, Kind::File(_));
             return Ok(linked.then_some(Entry { path, kind, mode, uid, gid, xattrs: kept_xattrs(member) }));
         }
@@ -252,7 +243,7 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
             let (path, kind) = if hidden == b".wh..opq" {
                 (path[..at.saturating_sub(1)].to_vec(), Kind::Opaque)
             } else if hidden.is_empty() || hidden == b"." || hidden == b".." {
-                return Err(refused(name, "is a whiteout of nothing"));
+                return Err(refused(name, "is a whiteout without a valid name"));
             } else {
                 ([&path[..at], hidden].concat(), Kind::Whiteout)
             };
@@ -262,7 +253,7 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
     Ok(Some(Entry { path, kind, mode, uid, gid, xattrs: kept_xattrs(member) }))
 }
 
-/// Whether a path is one of aufs' own, on which Docker once kept images.
+/// Returns whether a path is internal to AUFS, a storage driver that older Docker versions used.
 pub(crate) fn is_of_aufs(path: &[u8]) -> bool {
     path.split(|b| *b == b'/').any(|part| part.starts_with(b".wh..wh.") && part != b".wh..wh..opq")
 }
@@ -273,24 +264,26 @@ fn kept_xattrs(member: &Member) -> Vec<(String, Vec<u8>)> {
     kept.into_iter().map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// A path without its leading slashes.
+/// Strips leading slashes.
 fn relative(path: &[u8]) -> &[u8] {
     &path[path.iter().take_while(|b| **b == b'/').count()..]
 }
 
-/// File capabilities and users' attributes are kept. Left out: ACLs, which squashfs cannot store; security labels of
-/// the machine of origin; and attributes that overlayfs would interpret (`trusted.overlay.redirect` and the like).
+/// Returns whether to keep an extended attribute. Only file capabilities and `user.*` attributes are kept.
+///
+/// This drops ACLs, which squashfs cannot store, security labels from the source machine, and attributes that overlayfs
+/// would interpret, such as `trusted.overlay.redirect`.
 fn kept_xattr(name: &str) -> bool {
     name == "security.capability" || (name.starts_with("user.") && !name.starts_with("user.overlay."))
 }
 
-/// A path of the archive, normalised to parts joined by single slashes.
+/// Validates a path and normalizes it to components joined by single slashes.
 fn clean(name: &[u8]) -> Result<Vec<u8>, TarError> {
     if name.starts_with(b"/") {
         return Err(refused(name, "is an absolute path"));
     }
     if name.contains(&0) {
-        return Err(refused(name, "has a zero byte in its name"));
+        return Err(refused(name, "has a NUL byte in its name"));
     }
     let mut out: Vec<u8> = Vec::with_capacity(name.len());
     let mut depth = 0;
@@ -302,20 +295,21 @@ fn clean(name: &[u8]) -> Result<Vec<u8>, TarError> {
         }
         depth += 1;
         if part.len() > MAX_NAME_BYTES || depth > MAX_DEPTH {
-            return Err(refused(name, "is too long or too deep"));
+            return Err(refused(name, "has a path that is too long or too deeply nested"));
         }
         if !out.is_empty() {
             out.push(b'/');
         }
         out.extend_from_slice(part);
     }
-    if out.len() > MAX_PATH_BYTES { Err(refused(name, "is too long or too deep")) } else { Ok(out) }
+    if out.len() > MAX_PATH_BYTES { Err(refused(name, "has a path that is too long or too deeply nested")) } else { Ok(out) }
 }
 
-/// An absolute target means the image's own root; a relative one may lead above it only if `may_climb`.
+/// Validates a symlink target. An absolute target is relative to the image's root. A target may go above the root only
+/// if `may_climb` is set.
 fn check_symlink(name: &[u8], path: &[u8], target: &[u8], may_climb: bool) -> Result<(), TarError> {
     if target.contains(&0) || target.len() > MAX_PATH_BYTES {
-        return Err(refused(name, "has a link target that is not a path"));
+        return Err(refused(name, "has an invalid link target"));
     }
     if may_climb {
         return Ok(());
@@ -327,7 +321,7 @@ fn check_symlink(name: &[u8], path: &[u8], target: &[u8], may_climb: bool) -> Re
             b".." => {
                 depth = depth
                     .checked_sub(1)
-                    .ok_or_else(|| refused(name, "is a symbolic link that leaves the root"))?;
+                    .ok_or_else(|| refused(name, "is a symlink that escapes the root"))?;
             }
             _ => depth += 1,
         }
@@ -335,10 +329,7 @@ fn check_symlink(name: &[u8], path: &[u8], target: &[u8], may_climb: bool) -> Re
     Ok(())
 }
 
-/// Checks the target of a link that does not come from an archive. Other kinds pass.
-///
-/// # Errors
-/// [`TarError::Refused`].
+/// Validates the target of a symlink that does not come from an archive. Other entry types always pass.
 pub fn check_entry_link(entry: &Entry) -> Result<(), TarError> {
     match &entry.kind {
         Kind::Symlink(target) => check_symlink(&entry.path, &entry.path, target, false),
@@ -346,7 +337,7 @@ pub fn check_entry_link(entry: &Entry) -> Result<(), TarError> {
     }
 }
 
-/// Names that are links to directories in every distribution, and where they lead.
+/// Directories that are symlinks in all current distributions, with their targets.
 const LINKED: [(&[u8], &[u8]); 6] = [
     (b"bin", b"usr/bin"),
     (b"sbin", b"usr/sbin"),
@@ -356,7 +347,8 @@ const LINKED: [(&[u8], &[u8]); 6] = [
     (b"var/lock", b"run/lock"),
 ];
 
-/// Turns `bin/x` into `usr/bin/x`, and so on. Of the names themselves only a directory is moved: a link stays.
+/// Rewrites `bin/x` to `usr/bin/x`, and likewise for the other symlinked directories. An entry named exactly `bin` is
+/// rewritten only if it is a directory.
 pub fn merge_usr(path: Vec<u8>, directory: bool) -> Vec<u8> {
     for (link, target) in LINKED {
         if let Some(rest) = path.strip_prefix(link)
@@ -368,33 +360,33 @@ pub fn merge_usr(path: Vec<u8>, directory: bool) -> Vec<u8> {
     path
 }
 
-/// Checks the entries of one archive against each other: parents, targets of hard links, replacements.
+/// Checks the entries of one archive against each other: parent directories, hard link targets and replacements.
 #[derive(Debug, Default)]
 pub struct Tree {
     seen: BTreeMap<Vec<u8>, State>,
-    /// Whether the archive is laid over others, whose files its hard links may also name.
+    /// Whether the archive is stacked on lower layers, whose files its hard links may target.
     over: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// A directory that has entries but is not listed yet.
+    /// A directory that has children but no entry of its own yet.
     Implied,
     Directory,
     Other,
 }
 
 impl Tree {
-    /// For an archive whose hard links may also name files of lower layers. The caller checks that those exist.
+    /// Creates a checker that allows hard links to files in lower layers. The caller must check that those files exist.
     pub fn over_others() -> Self {
         Self { over: true, ..Self::default() }
     }
 
-    /// Adds an entry of the archive. `true` if it replaces an earlier one.
+    /// Adds an entry, and returns whether it replaces an earlier one.
     ///
     /// # Errors
-    /// [`TarError::Refused`] if it is below something other than a directory, replaces a directory, or is a hard link
-    /// to a directory, to itself, or to a missing file.
+    /// Returns [`TarError::Rejected`] if the entry's parent is not a directory, if it replaces a directory, or if it is
+    /// a hard link to a directory, to itself or to a missing file.
     pub fn add(&mut self, entry: &Entry) -> Result<bool, TarError> {
         if matches!(entry.kind, Kind::Whiteout | Kind::Opaque) {
             return Ok(false);
@@ -435,30 +427,27 @@ impl Tree {
     }
 }
 
-/// The error for a hard link without its target.
+/// Returns the error for a hard link whose target is missing.
 pub(crate) fn no_target(path: &[u8], target: &[u8]) -> TarError {
     let target = String::from_utf8_lossy(target);
     refused(
         path,
         format!(
-            "is a hard link to {target:?}, which is not an earlier file of the archive or of a layer below it"
+            "is a hard link to {target:?}, which is not an earlier file in the archive or in a lower layer"
         ),
     )
 }
 
-/// Contents of an archive, in numbers.
+/// The size of an archive's contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Summary {
-    /// Entries kept.
+    /// Number of entries, not counting skipped ones.
     pub entries: u64,
-    /// Bytes of file contents.
+    /// Total size of the file contents.
     pub bytes: u64,
 }
 
-/// Checks a whole archive without using it.
-///
-/// # Errors
-/// [`TarError`], as any use of the archive would return.
+/// Validates an entire archive and returns its size.
 pub fn check_entries(reader: impl Read, policy: &TarPolicy) -> Result<Summary, TarError> {
     let mut tree = Tree::default();
     let mut summary = Summary::default();
@@ -473,7 +462,7 @@ pub fn check_entries(reader: impl Read, policy: &TarPolicy) -> Result<Summary, T
     Ok(summary)
 }
 
-/// Writes checked entries as a tar that depends only on them: no times, no names of owners.
+/// Writes entries as a reproducible tar, with a fixed timestamp and without user or group names.
 pub struct Writer<W: io::Write> {
     builder: tar::Builder<W>,
     mtime: u64,
@@ -481,17 +470,17 @@ pub struct Writer<W: io::Write> {
 }
 
 impl<W: io::Write> Writer<W> {
-    /// A writer whose entries get this time and prefix, such as `rootfs/`.
+    /// Creates a writer that gives every entry the timestamp `mtime` and a path prefix, such as `rootfs/`.
     pub fn new(inner: W, mtime: u64, prefix: &'static str) -> Self {
         Self { builder: tar::Builder::new(inner), mtime, prefix }
     }
 
-    /// Continues the archive with another prefix.
+    /// Changes the path prefix for the following entries.
     pub fn with_prefix(self, prefix: &'static str) -> Self {
         Self { prefix, ..self }
     }
 
-    /// Writes one entry; the root itself and whiteouts are skipped.
+    /// Writes one entry. Whiteouts are skipped, and so is the root unless there is a prefix.
     pub fn put(&mut self, entry: &Entry, data: &mut dyn Read) -> io::Result<()> {
         use std::os::unix::ffi::OsStrExt;
         let os = |b: &[u8]| std::path::PathBuf::from(std::ffi::OsStr::from_bytes(b));
@@ -548,14 +537,14 @@ impl<W: io::Write> Writer<W> {
         }
     }
 
-    /// Ends the archive.
+    /// Writes the end marker and returns the inner writer.
     pub fn finish(self) -> io::Result<W> {
         self.builder.into_inner()
     }
 }
 
-/// Reads exactly the announced number of bytes, or fails: a file that grows or shrinks while it is read would otherwise
-/// shift everything after it.
+/// A reader that yields exactly the size in the header or fails. Otherwise a file that changes size while it is read
+/// would corrupt the rest of the archive.
 struct Exactly<'a> {
     inner: &'a mut dyn Read,
     left: u64,
@@ -570,7 +559,7 @@ impl Read for Exactly<'_> {
         if n == 0 {
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "file became shorter while it was read",
+                "the file was truncated while it was being read",
             ));
         }
         self.left -= n as u64;
@@ -583,7 +572,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// An entry with any name: the library's own setters would refuse hostile ones.
+    /// Builds an entry by hand, because the tar crate's setters reject malicious names.
     fn raw(name: &str, kind: u8, link: &str, data: &[u8]) -> Vec<u8> {
         let mut h = tar::Header::new_gnu();
         h.set_mode(0o644);
@@ -626,13 +615,13 @@ mod tests {
             (vec![raw("..", b'5', "", b"")], "\"..\" has \"..\""),
             (vec![raw("sda", b'4', "", b"")], "\"sda\" is a device node"),
             (vec![raw("dev/kmem", b'3', "", b"")], "\"dev/kmem\" is a device node"),
-            (vec![raw("l", b'2', "../x", b"")], "\"l\" is a symbolic link that leaves the root"),
-            (vec![raw("a/b/l", b'2', "../../../x", b"")], "leaves the root"),
-            (vec![raw("a/l", b'2', "x/../../../y", b"")], "leaves the root"),
-            (vec![raw("l", b'2', "/..", b"")], "leaves the root"),
-            (vec![raw("l", b'2', "", b"")], "links to nothing"),
-            (vec![raw("l", b'1', "/etc/shadow", b"")], "\"l\" is a hard link that leaves the root"),
-            (vec![raw("l", b'1', "../../etc/shadow", b"")], "is a hard link that leaves the root"),
+            (vec![raw("l", b'2', "../x", b"")], "\"l\" is a symlink that escapes the root"),
+            (vec![raw("a/b/l", b'2', "../../../x", b"")], "escapes the root"),
+            (vec![raw("a/l", b'2', "x/../../../y", b"")], "escapes the root"),
+            (vec![raw("l", b'2', "/..", b"")], "escapes the root"),
+            (vec![raw("l", b'2', "", b"")], "is a link with an empty target"),
+            (vec![raw("l", b'1', "/etc/shadow", b"")], "\"l\" is a hard link that escapes the root"),
+            (vec![raw("l", b'1', "../../etc/shadow", b"")], "is a hard link that escapes the root"),
             (vec![raw("l", b'1', "etc/shadow", b"")], "which is not an earlier file"),
             (vec![dir("s/"), raw("h", b'1', "s", b"")], "which is not an earlier file"),
             (
@@ -683,12 +672,12 @@ mod tests {
         assert_eq!(verdict(&aufs, &TarPolicy::OCI), "1 entries, 1 bytes");
         let few = TarPolicy { max_entries: 2, ..TarPolicy::OVERLAY };
         let three = [raw("a", b'0', "", b""), raw("b", b'0', "", b""), raw("c", b'0', "", b"")];
-        assert_eq!(verdict(&three, &few), "it has more than 2 entries");
+        assert_eq!(verdict(&three, &few), "the archive has more than 2 entries");
         let small = TarPolicy { max_bytes: 3, ..TarPolicy::OVERLAY };
-        assert_eq!(verdict(&[raw("a", b'0', "", b"four")], &small), "it has more than 3 bytes");
+        assert_eq!(verdict(&[raw("a", b'0', "", b"four")], &small), "the archive has more than 3 bytes");
     }
 
-    /// The tar crate's handling of long names and false sizes must not bypass the rules.
+    /// Long names and false sizes must not bypass validation.
     #[test]
     fn long_names_and_false_sizes_are_checked_too() {
         let long = format!("{}/../x", "d/".repeat(80));
@@ -761,7 +750,7 @@ mod tests {
     }
 
     proptest! {
-        /// An archive that passes writes nothing outside the root, neither by a path nor through one of its links.
+        /// An accepted archive cannot write outside the root, either directly or through one of its symlinks.
         #[test]
         fn an_accepted_archive_stays_inside_the_root(
             entries in proptest::collection::vec(
@@ -770,7 +759,7 @@ mod tests {
             let bytes: Vec<Vec<u8>> =
                 entries.iter().map(|(n, k, l)| raw(n, [b'0', b'5', b'2', b'1'][*k], l, b"")).collect();
             if check_entries(&archive(&bytes)[..], &TarPolicy::OVERLAY).is_ok() {
-                // The paths of links, as the archive ends up with them.
+                // The paths that are currently symlinks.
                 let mut links = std::collections::BTreeSet::new();
                 walk(&archive(&bytes)[..], &TarPolicy::OVERLAY, |e, _| {
                     let name = e.name();

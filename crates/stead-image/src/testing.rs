@@ -1,4 +1,4 @@
-//! An HTTPS server for tests of what downloads.
+//! An HTTPS server for download tests.
 
 use rustls::{ServerConfig, ServerConnection, StreamOwned, pki_types::PrivateKeyDer};
 use std::{
@@ -10,19 +10,19 @@ use std::{
     thread,
 };
 
-/// What the server answers at a path: a head, and a body that is repeated for ever when it is asked for.
+/// Maps a path to the response head, the body, and whether to repeat the body forever.
 pub type Answers = BTreeMap<String, (String, Vec<u8>, bool)>;
 
-/// An HTTPS server on loopback whose certificate nobody knows. Ends with the test.
+/// An HTTPS server on loopback with a self-signed certificate. It runs until the test exits.
 pub struct Server {
     /// `https://localhost:PORT`.
     pub address: String,
-    /// In PEM.
+    /// The server's certificate as a PEM file.
     pub certificate: tempfile::NamedTempFile,
 }
 
 impl Server {
-    /// Starts it. `HERE` in heads is replaced by its address.
+    /// Starts the server. `HERE` in a response head is replaced by the server's address.
     pub fn start(mut answers: Answers) -> Self {
         let made = rcgen::generate_simple_self_signed(vec!["localhost".into()]).unwrap();
         let certificate = tempfile::NamedTempFile::new().unwrap();
@@ -44,7 +44,7 @@ impl Server {
         thread::spawn(move || {
             for stream in listener.incoming() {
                 let (config, answers) = (config.clone(), answers.clone());
-                // A client that hangs up is the rule here.
+                // Ignore errors, because clients often disconnect early in these tests.
                 thread::spawn(move || answer(config, stream.ok()?, &answers).ok());
             }
         });

@@ -1,7 +1,6 @@
-//! The programs that a build needs, with their packages and surroundings, and how those are run that take long.
+//! The external tools that builds use, and helpers for running them.
 //!
-//! [`stead_os::Program`] runs them; here is what only builds do: lines of output as they come, and an end when another step
-//! has failed.
+//! On top of [`stead_os::Program`], this adds line-by-line output and cancellation when another step fails.
 
 use crate::error::Result;
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
@@ -17,86 +16,70 @@ use std::{
 use stead_model::Digest;
 use stead_os::{Output, Program};
 
-/// A program and the Debian package that has it.
+/// An external program and the Debian package that provides it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tool {
-    /// Program name.
     pub name: &'static str,
-    /// Debian package.
     pub package: &'static str,
 }
 
-/// Bootstraps Debian.
 pub const MMDEBSTRAP: Tool = Tool { name: "mmdebstrap", package: "mmdebstrap" };
-/// Packs squashfs.
 pub const MKSQUASHFS: Tool = Tool { name: "mksquashfs", package: "squashfs-tools" };
-/// Unpacks squashfs.
 pub const UNSQUASHFS: Tool = Tool { name: "unsquashfs", package: "squashfs-tools" };
-/// Downloads packages.
 pub const APT_GET: Tool = Tool { name: "apt-get", package: "apt" };
-/// Queries packages.
 pub const APT_CACHE: Tool = Tool { name: "apt-cache", package: "apt" };
-/// Opens packages.
 pub const DPKG_DEB: Tool = Tool { name: "dpkg-deb", package: "dpkg" };
-/// Computes module dependencies.
 pub const DEPMOD: Tool = Tool { name: "depmod", package: "kmod" };
 
-/// Builds kernels.
 pub const MAKE: Tool = Tool { name: "make", package: "make" };
-/// Compiles them.
 pub const GCC: Tool = Tool { name: "gcc", package: "gcc" };
-/// Unpacks their source.
 pub const TAR: Tool = Tool { name: "tar", package: "tar" };
 
-/// Builds programs from Go modules. Debian's package may be older than what a module needs.
+/// Debian's package may be older than a module requires.
 pub const GO: Tool = Tool { name: "go", package: "golang-go" };
-/// Downloads programs. It resolves names, finds proxies and trusts certificates as the host does, which a static binary
+/// Used for downloads because it follows the host's name resolution, proxies and CA certificates, which a static binary
 /// cannot.
 pub const CURL: Tool = Tool { name: "curl", package: "curl" };
-/// Pulls container images. It knows the host's registries and credentials.
+/// Used for pulls because it follows the host's registry configuration and credentials.
 pub const SKOPEO: Tool = Tool { name: "skopeo", package: "skopeo" };
 
-/// How much of the end of a program's standard error is kept for an error.
+/// Number of trailing stderr bytes to keep for an error message.
 const STDERR_KEPT_BYTES: usize = 64 << 10;
-/// Time limit of a program: a slow mirror needs it for a kernel.
+/// Timeout for a tool. Downloading a kernel from a slow mirror can take this long.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(3600);
 
 impl Tool {
-    /// It, with the caller's environment: proxies, and directories for temporary files.
+    /// Returns a command for this tool. It inherits the caller's environment, including proxy settings and TMPDIR.
     pub fn program(self) -> Program {
         surroundings(Program::new(self.name)).package(self.package)
     }
 }
 
-/// Gives a program what every program of a build has.
+/// Applies the environment and timeout that all build tools share.
 pub fn surroundings(program: Program) -> Program {
-    // mksquashfs refuses its time options when SOURCE_DATE_EPOCH is set; programs that need it get it from `env`.
+    // mksquashfs rejects its timestamp options if SOURCE_DATE_EPOCH is set. Tools that need the variable set it
+    // explicitly.
     program.inherit_env().env_remove("SOURCE_DATE_EPOCH").env("LC_ALL", "C.UTF-8").timeout(PATIENCE)
 }
 
-/// Runs a program to its end. It ends with this process.
-///
-/// # Errors
-/// It is missing, or failed.
+/// Runs a program to completion and returns its output. The program is interrupted if this process dies.
 pub fn output(program: &Program) -> Result<Output> {
     Ok(program.run_with(tie)?)
 }
 
-/// Starts a program.
-///
-/// # Errors
-/// It is missing, or cannot be started.
+/// Starts a program with the given stdio.
 pub fn spawn(program: &Program, stdin: Stdio, stdout: Stdio, stderr: Stdio) -> Result<Child> {
     let mut command = program.command()?;
     Ok(command.stdin(stdin).stdout(stdout).stderr(stderr).spawn().map_err(|e| program.not_run("start", e))?)
 }
 
-/// Ok for exit code 0, else an error with the end of its standard error.
+/// Converts a non-zero exit status into an error that includes the end of stderr.
 pub fn check(program: &Program, status: ExitStatus, stderr: &[u8]) -> Result<()> {
     if status.success() { Ok(()) } else { Err(program.failed(status, stderr, b"").into()) }
 }
 
-/// The programs of one build: interrupts them when it has failed elsewhere, and remembers what is done once for all.
+/// Tracks the child processes of one build, so that they can be interrupted when another step fails. Also deduplicates
+/// work within the build.
 #[derive(Debug, Default)]
 pub struct Stopper {
     running: Mutex<Running>,
@@ -114,7 +97,7 @@ impl Stopper {
         self.running.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Interrupts the programs that run, with their children, and those that are started later.
+    /// Interrupts all running programs and their descendants, and any program that is started later.
     pub fn stop(&self) {
         let mut running = self.running();
         running.stopped = true;
@@ -123,10 +106,7 @@ impl Stopper {
         }
     }
 
-    /// Does something unless it has succeeded in this build before.
-    ///
-    /// # Errors
-    /// Its error.
+    /// Runs `act` unless it has already succeeded for the same key in this build.
     pub fn once(&self, what: &Digest, act: impl FnOnce() -> Result<()>) -> Result<()> {
         let mut done = self.done.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         if !done.contains(what) {
@@ -136,11 +116,10 @@ impl Stopper {
         Ok(())
     }
 
-    /// Runs a program to its end. [`Stopper::stop`] interrupts it, and so does the end of this process. `read` gets its
-    /// standard output, `each` the lines of its standard error. Returns its status and the end of its standard error.
+    /// Runs a program to completion, and returns its exit status and the end of its stderr.
     ///
-    /// # Errors
-    /// It cannot be started or waited for; the error of `read`.
+    /// `read` receives stdout, and `each` receives the lines of stderr. The program is interrupted by
+    /// [`Canceller::cancel`] or if this process dies.
     pub fn run(
         &self,
         program: &Program,
@@ -150,11 +129,8 @@ impl Stopper {
         self.run_until(Signal::INT, program, read, each)
     }
 
-    /// As [`Stopper::run`], for a program that gets another signal when this process ends: make passes on only SIGTERM to what
-    /// it runs.
-    ///
-    /// # Errors
-    /// As [`Stopper::run`].
+    /// Like [`Canceller::run`], but sends `end` to the program if this process dies. make forwards only SIGTERM to its
+    /// children.
     pub fn run_until(
         &self,
         end: Signal,
@@ -184,7 +160,7 @@ impl Stopper {
             }
             (read, said.join().unwrap_or_default())
         });
-        // Its number may be another's after `wait`.
+        // Remove the pid before `wait`, after which it may be reused.
         self.running().pids.remove(&pid);
         let status = child.wait().map_err(|e| program.not_run("wait for", e))?;
         read?;
@@ -192,9 +168,9 @@ impl Stopper {
     }
 }
 
-/// Interrupts a process, then its children and theirs: an interrupted Go still waits for its compilers.
+/// Sends SIGINT to a process and all its descendants, because an interrupted Go still waits for its compilers.
 ///
-/// They are not a process group of their own, so that Ctrl-C in a terminal reaches them without help.
+/// The processes stay in Stead's process group, so that Ctrl-C in a terminal reaches them directly.
 fn interrupt(pid: Pid) {
     let _ = kill_process(pid, Signal::INT);
     let tasks = std::fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())).into_iter().flatten();
@@ -205,21 +181,21 @@ fn interrupt(pid: Pid) {
     }
 }
 
-/// Interrupts the program when the thread that starts it ends before it, as when the whole process dies.
+/// Sends SIGINT to the program if the thread that started it exits first, for example when this process dies.
 fn tie(command: &mut Command) {
     tie_by(Signal::INT, command);
 }
 
-/// As [`tie`], by another signal.
+/// Sets the signal that the program receives when the thread that started it exits.
 #[allow(unsafe_code)]
 fn tie_by(signal: Signal, command: &mut Command) {
     let act = move || set_parent_process_death_signal(Some(signal)).map_err(io::Error::from);
-    // SAFETY: between fork and exec only async-signal-safe things may happen. This makes one direct system call: it
-    // allocates nothing, takes no lock and touches no libc state.
+    // SAFETY: only async-signal-safe calls are allowed between fork and exec. The closure makes one direct system call;
+    // it does not allocate, lock or touch libc state.
     unsafe { command.pre_exec(act) };
 }
 
-/// Reads a program's standard error to its end, passes on each line and returns the last part.
+/// Reads stderr to EOF, calling `each` for every line. Returns the end of the output.
 pub fn drain_lines(mut reader: impl Read, mut each: impl FnMut(&str)) -> Vec<u8> {
     let mut kept: Vec<u8> = Vec::new();
     let mut line: Vec<u8> = Vec::new();
@@ -261,7 +237,7 @@ mod tests {
     fn errors_name_the_package_or_the_last_lines() {
         let missing = Tool { name: "stead-no-such-program", package: "some-package" }.program();
         let e = output(&missing).unwrap_err();
-        assert_eq!(e.to_string(), "program stead-no-such-program is not installed");
+        assert_eq!(e.to_string(), "stead-no-such-program is not installed");
         assert!(matches!(e, ImageError::ToolMissing { package, .. } if package == "some-package"));
         let e = output(&sh("echo one >&2; echo two >&2; exit 3")).unwrap_err();
         assert!(e.to_string().ends_with("exit 3 failed (exit status: 3): one\ntwo"), "{e}");
@@ -276,7 +252,7 @@ mod tests {
         let (status, _) = stopper.run(&sleeps, |_| Ok(()), |_| ()).unwrap();
         assert_eq!(status.signal(), Some(Signal::INT.as_raw()));
 
-        // One that waits for its children, as Go does for its compilers.
+        // This program waits for its children, as Go does for its compilers.
         let waits = sh("trap : INT; sh -c 'echo up >&2; exec sleep 600'; exit 3");
         let stopper = Stopper::default();
         let (status, _) = stopper.run(&waits, |_| Ok(()), |_| stopper.stop()).unwrap();

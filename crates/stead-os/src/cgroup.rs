@@ -1,7 +1,6 @@
-//! Cgroups of version 1, version 2 and both at once: which hierarchies are mounted, and how a process enters a group
-//! before it executes its program.
+//! Helpers for cgroup v1, v2 and hybrid hosts: finding hierarchies, moving processes into cgroups and signaling them.
 //!
-//! Creates no groups and sets no limits: the callers choose names and limits.
+//! Callers choose the cgroup names and set the limits.
 
 use crate::{PathContext, PathError, mountinfo::Mount};
 use rustix::process::{Pid, Signal, kill_process};
@@ -13,8 +12,8 @@ use std::{
     process::Command,
 };
 
-/// Controllers of version 1. Any other word among a hierarchy's mount options is an option. The set is closed: the
-/// kernel adds new controllers to version 2 only.
+/// The cgroup v1 controllers, used to distinguish them from other mount options. The list is final, because new
+/// controllers are added only to v2.
 pub const V1_CONTROLLERS: [&str; 14] = [
     "cpu",
     "cpuacct",
@@ -32,38 +31,36 @@ pub const V1_CONTROLLERS: [&str; 14] = [
     "misc",
 ];
 
-/// How deep a subtree of groups is searched: containers may nest groups without limit.
+/// Maximum depth when walking a cgroup tree, since containers can nest cgroups arbitrarily.
 const MAX_DEPTH: usize = 64;
 
-/// A mounted hierarchy.
+/// A mounted cgroup hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hierarchy {
-    /// Where it is mounted.
+    /// The mount point.
     pub root: PathBuf,
-    /// Its version.
     pub version: Version,
-    /// Whether it is mounted read-only.
     pub read_only: bool,
 }
 
-/// Version of a hierarchy.
+/// The cgroup version of a hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Version {
-    /// A version 1 hierarchy: its controllers in the order of the mount's options, or its name, as `name=systemd`.
+    /// A v1 hierarchy with its controllers in mount option order, or with its name, such as `name=systemd`.
     V1(Vec<String>),
     /// The unified hierarchy.
     V2,
 }
 
 impl Hierarchy {
-    /// Whether it is a version 1 hierarchy with this controller.
+    /// Returns whether this is a v1 hierarchy with the given controller.
     pub fn has_v1(&self, controller: &str) -> bool {
         matches!(&self.version, Version::V1(list) if list.iter().any(|c| c == controller))
     }
 }
 
-/// The hierarchies among mounts, each once. Of several mounts of one hierarchy the first writable one counts, or the
-/// first if none is writable.
+/// Returns the distinct cgroup hierarchies in a mount table. If a hierarchy is mounted more than once, the first
+/// writable mount is used, or else the first mount.
 pub fn hierarchies(mounts: &[Mount]) -> Vec<Hierarchy> {
     let mut found: Vec<Hierarchy> = Vec::new();
     for mount in mounts {
@@ -88,22 +85,19 @@ pub fn hierarchies(mounts: &[Mount]) -> Vec<Hierarchy> {
     found
 }
 
-/// Groups that a process will enter, one in each hierarchy, already open.
+/// Open handles to the cgroups that a child process will join, one per hierarchy.
 ///
-/// The process writes `0` (itself) to each `cgroup.procs` after fork and before exec, so the program and everything it
-/// starts is in the groups from its first instruction.
+/// The child writes `0` to each `cgroup.procs` between fork and exec, so the program and its descendants are in the
+/// cgroups from the start.
 #[derive(Debug, Default)]
 pub struct Entrance {
     groups: Vec<File>,
-    /// Whether a group that refuses is done without.
+    /// Whether to ignore cgroups that reject the process.
     lenient: bool,
 }
 
 impl Entrance {
-    /// Opens the groups at these paths.
-    ///
-    /// # Errors
-    /// A group does not exist, or must not be entered.
+    /// Opens the given cgroups. Fails if one does not exist or is not writable.
     pub fn open(groups: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, PathError> {
         let open = |group: &Path| {
             let procs = group.join("cgroup.procs");
@@ -113,18 +107,18 @@ impl Entrance {
         Ok(Self { groups, lenient: false })
     }
 
-    /// As [`Entrance::open`], but leaves out groups that cannot be opened, and entering ignores groups that refuse, e.g. of a
-    /// version 1 controller that is not set up.
+    /// Like [`CgroupHandles::open`], but skips cgroups that cannot be opened or joined, such as an unconfigured v1
+    /// controller.
     pub fn where_possible(groups: impl IntoIterator<Item = impl AsRef<Path>>) -> Self {
         let open = |group: &Path| File::options().write(true).open(group.join("cgroup.procs")).ok();
         Self { groups: groups.into_iter().filter_map(|g| open(g.as_ref())).collect(), lenient: true }
     }
 
-    /// Moves the calling process into the groups. Makes only system calls on open descriptors, so it may be called
-    /// between fork and exec.
+    /// Moves the calling process into the cgroups. This only writes to open descriptors, so it is safe between fork and
+    /// exec.
     ///
     /// # Errors
-    /// The kernel refuses, e.g. because a version 2 group above has processes of its own.
+    /// Fails if the kernel rejects the move, for example because of the v2 "no internal processes" rule.
     pub fn enter(&self) -> rustix::io::Result<()> {
         for group in &self.groups {
             match rustix::io::write(group, b"0") {
@@ -135,11 +129,11 @@ impl Entrance {
         Ok(())
     }
 
-    /// Makes the child of `command` enter the groups before it executes the program. If it cannot, `spawn` fails.
+    /// Makes the child of `command` join the cgroups before exec. If it cannot, `spawn` fails.
     pub fn before_exec(self, command: &mut Command) {
         let act = move || Ok(self.enter()?);
-        // SAFETY: between fork and exec only async-signal-safe things may happen. `enter` makes write(2) calls on
-        // descriptors opened before the fork: it allocates nothing and takes no lock.
+        // SAFETY: only async-signal-safe calls are allowed between fork and exec. `enter` only calls write(2) on
+        // descriptors that were opened before the fork; it does not allocate or lock.
         #[allow(unsafe_code)]
         unsafe {
             command.pre_exec(act);
@@ -147,33 +141,36 @@ impl Entrance {
     }
 }
 
-/// Enables the wanted controllers of a version 2 group for the groups below it. A controller that the kernel refuses, because
-/// version 1 uses it or the group has processes, does not affect the others. Does nothing in version 1.
+/// Enables the selected controllers for the children of a v2 cgroup. Does nothing on v1.
+///
+/// The kernel may reject a controller that is bound to v1, or if the cgroup has processes. That does not affect the
+/// other controllers.
 pub fn hand_down(group: &Path, wanted: impl Fn(&str) -> bool) {
     let Ok(controllers) = fs::read_to_string(group.join("cgroup.controllers")) else { return };
     let control = group.join("cgroup.subtree_control");
     let enabled = fs::read_to_string(&control).unwrap_or_default();
     for controller in controllers.split_whitespace().filter(|c| wanted(c)) {
         if !enabled.split_whitespace().any(|e| e == controller) {
-            // One by one: the kernel accepts all of a line or nothing.
+            // Write them one at a time, because the kernel applies a line atomically.
             let _ = fs::write(&control, format!("+{controller}"));
         }
     }
 }
 
-/// The child in which [`vacate`] puts processes. liblxc strips this name from paths.
+/// The leaf cgroup that [`move_processes_to_leaf`] uses. liblxc strips this name from cgroup paths.
 const FOR_PROCESSES: &str = "init.scope";
 
-/// Has a version 2 group ready to hand down its controllers, which one with processes cannot: they move to a child.
+/// Moves the processes of a v2 cgroup into a child cgroup. A cgroup that has processes cannot enable controllers for
+/// its children.
 ///
 /// # Errors
-/// The child cannot be made, or this process cannot move.
+/// Fails if the child cannot be created or the calling process cannot be moved.
 pub fn vacate(group: &Path) -> Result<(), PathError> {
     let child = group.join(FOR_PROCESSES);
-    fs::create_dir_all(&child).at("make cgroup", &child)?;
+    fs::create_dir_all(&child).at("create cgroup", &child)?;
     let procs = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
     for pid in procs.split_whitespace().filter(|pid| *pid != "0") {
-        // Kernel threads cannot move.
+        // Ignore errors for other processes, since kernel threads cannot be moved.
         match fs::write(child.join("cgroup.procs"), pid) {
             Err(e) if pid == std::process::id().to_string() => {
                 return Err(e).at("move this process to cgroup", &child);
@@ -184,23 +181,23 @@ pub fn vacate(group: &Path) -> Result<(), PathError> {
     Ok(())
 }
 
-/// The version 2 group below its hierarchy's root that this host or container has for itself, from `/proc/1/cgroup`: its first
-/// process was started in it. Empty for a host, and for a container with a cgroup namespace.
+/// Returns the v2 cgroup that belongs to this host or container, given the contents of `/proc/1/cgroup`. The path is
+/// relative to the hierarchy's root, and is empty on a host or inside a cgroup namespace.
 ///
-/// Runtimes show a privileged container the host's whole hierarchy: containerd for Kubernetes does.
+/// This matters for privileged containers, to which runtimes such as containerd expose the host's entire hierarchy.
 pub fn own(first_process: &str) -> PathBuf {
     let path = first_process.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
     let path = Path::new(path);
     if path.components().any(|part| !matches!(part, Component::Normal(_))) {
         return PathBuf::new();
     }
-    // It has moved since, as systemd does too.
+    // PID 1 may have moved itself into the leaf cgroup, as systemd does.
     let own = if path.ends_with(FOR_PROCESSES) { path.parent().unwrap_or(path) } else { path };
     own.to_owned()
 }
 
-/// The files that limit the memory of a process, from its `/proc/PID/cgroup` and its mounts: those of its own group and of all that
-/// can be seen above it. The least of their numbers counts; in version 2, `max` is no limit. Pure.
+/// Returns the memory limit files of a process's cgroup and all its visible ancestors, given its `/proc/PID/cgroup` and
+/// mount table. The smallest value applies; on v2, `max` means no limit.
 pub fn memory_limit_files(groups: &str, mounts: &[Mount]) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {
@@ -216,7 +213,7 @@ pub fn memory_limit_files(groups: &str, mounts: &[Mount]) -> Vec<PathBuf> {
                 && (controllers.is_empty() || mount.super_options.iter().any(|o| o == "memory"))
         };
         for mount in mounts.iter().filter(shows_it) {
-            // Runtimes mount a container's own group, and may still name it by the host's path.
+            // A runtime may mount only the container's cgroup while /proc still shows the host's path.
             let below = Path::new(group).strip_prefix(&mount.root).unwrap_or(Path::new(""));
             files.extend(below.ancestors().map(|group| mount.at.join(group).join(file)));
         }
@@ -224,13 +221,13 @@ pub fn memory_limit_files(groups: &str, mounts: &[Mount]) -> Vec<PathBuf> {
     files
 }
 
-/// Processes in a group, without those of the groups below it; empty when the group does not exist.
+/// Returns the processes directly in a cgroup, or an empty list if it does not exist.
 pub fn processes(group: &Path) -> Vec<Pid> {
     let text = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
     text.lines().filter_map(|l| Pid::from_raw(l.trim().parse().ok()?)).collect()
 }
 
-/// A group and those below it, parents before children; empty when the group does not exist.
+/// Returns a cgroup and its descendants, parents first, or an empty list if it does not exist.
 pub fn subtree(top: &Path) -> Vec<PathBuf> {
     let mut all = Vec::new();
     let mut next = vec![(top.to_owned(), 0)];
@@ -245,30 +242,30 @@ pub fn subtree(top: &Path) -> Vec<PathBuf> {
     all
 }
 
-/// Processes in a group and in those below it.
+/// Returns the processes in a cgroup and its descendants.
 pub fn processes_below(top: &Path) -> Vec<Pid> {
     subtree(top).iter().flat_map(|group| processes(group)).collect()
 }
 
-/// Sends a signal to every process in a group and in those below it. A process that forks meanwhile may escape: a
-/// caller that must reach all repeats this until no process is left.
+/// Sends a signal to every process in a cgroup and its descendants. A process that forks concurrently may be missed, so
+/// repeat this until the cgroup is empty.
 pub fn signal_below(top: &Path, signal: Signal) {
-    // Atomic, where the kernel has it (version 2, from Linux 5.14).
+    // cgroup.kill is atomic, but requires v2 and Linux 5.14.
     if signal == Signal::KILL && fs::write(top.join("cgroup.kill"), "1").is_ok() {
         return;
     }
     for pid in processes_below(top) {
-        // It may have ended meanwhile.
+        // The process may already have exited.
         let _ = kill_process(pid, signal);
     }
 }
 
-/// Lets frozen processes in a version 1 group and in those below it go on: until then they neither end nor die, not even
-/// killed. Does nothing in hierarchies without the freezer. Version 2 kills frozen processes.
+/// Thaws a v1 cgroup and its descendants, because frozen v1 processes do not die even on SIGKILL. Does nothing without
+/// the freezer controller. On v2, frozen processes can be killed directly.
 pub fn thaw_below(top: &Path) {
     for group in subtree(top) {
         if let Ok(mut state) = File::options().write(true).open(group.join("freezer.state")) {
-            // The group may have been removed meanwhile.
+            // The cgroup may already have been removed.
             let _ = state.write_all(b"THAWED");
         }
     }
@@ -301,7 +298,7 @@ mod tests {
         );
         // A container with a cgroup namespace.
         assert_eq!(files("0::/\n", unified), ["/cg/memory.max"]);
-        // One without, on a host with version 1.
+        // A container without a cgroup namespace, on a v1 host.
         let own = "32 31 0:29 /pod /cg/cpu rw - cgroup cgroup rw,cpu\n\
             33 31 0:30 /pod /cg/memory rw - cgroup cgroup rw,memory\n";
         assert_eq!(
@@ -376,7 +373,7 @@ mod tests {
     fn controllers_are_handed_down_one_by_one() {
         let dir = tempfile::tempdir().unwrap();
         let control = dir.path().join("cgroup.subtree_control");
-        // Version 1 has no such files.
+        // cgroup v1 has none of these files.
         hand_down(dir.path(), |_| true);
         assert!(!control.exists());
         fs::write(dir.path().join("cgroup.controllers"), "cpu memory pids\n").unwrap();

@@ -1,7 +1,7 @@
-//! Runs programs with an argument vector, a fixed environment and no standard input, bounded in time and output. Errors
-//! carry the program's last output.
+//! Runs external programs with a fixed environment, no stdin, a timeout and an output limit. Errors include the end of
+//! the program's output.
 //!
-//! No shell is involved: nothing is quoted, so nothing is quoted wrongly.
+//! Arguments are passed as a vector and never through a shell, so they need no quoting.
 
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
@@ -21,10 +21,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Has a program ignore SIGINT, which a terminal sends to it together with its caller, if the caller outlives that signal and so can end
-/// the program itself. Unlike one in a process group of its own, it can still ask at that terminal, as ssh does.
+/// Makes the child ignore SIGINT if this process handles or ignores it, so that this process decides when the child
+/// exits after Ctrl-C.
+///
+/// Unlike moving the child to its own process group, this still lets it prompt on the terminal, as ssh does.
 pub fn share_ctrl_c(command: &mut Command) {
-    // SAFETY: `signal` is async-signal-safe, and installs no handler here. Until the program begins, the child has its parent's handlers.
+    // SAFETY: `signal` is async-signal-safe and installs no handler here. Until exec, the child has its parent's signal
+    // handlers.
     #[allow(unsafe_code)]
     unsafe {
         command.pre_exec(|| {
@@ -36,72 +39,67 @@ pub fn share_ctrl_c(command: &mut Command) {
     }
 }
 
-/// Where programs are searched. Includes the directories for root, which a caller's own `PATH` often lacks.
+/// The search path for programs. It includes the sbin directories, which a user's `PATH` often lacks.
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Time limit of a program that sets none: more than any program needs that only changes metadata.
+/// The default timeout, which is ample for programs that only change metadata.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
-/// Limit on standard output for a program that sets none.
+/// The default limit on stdout.
 const DEFAULT_OUTPUT_BYTES: usize = 4 << 20;
-/// How much of the end of standard error is kept.
+/// Number of trailing stderr bytes to keep.
 const STDERR_BYTES: usize = 64 << 10;
-/// How many of the last lines an error shows.
+/// Maximum number of output lines in an error.
 const SHOWN_LINES: usize = 12;
-/// How many characters of those lines an error shows.
+/// Maximum number of output characters in an error.
 const SHOWN_CHARS: usize = 2000;
-/// How many characters of an invocation an error shows: some programs get a hundred arguments.
+/// Maximum length of the command line in an error. Some programs take a hundred arguments.
 const SHOWN_LINE_CHARS: usize = 200;
-/// How long a killed program is waited for: it ends within this time unless it hangs in the kernel.
+/// How long to wait for a killed program to exit. It takes longer only if it is stuck in the kernel.
 const KILL_PATIENCE: Duration = Duration::from_secs(5);
 
-/// A program could not be run, or failed.
+/// An error from running a program.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
-    /// It is not installed.
-    #[error("{program} is not installed{}", package.map(|p| format!("; it comes with the package {p}")).unwrap_or_default())]
+    #[error("{program} is not installed{}", package.map(|p| format!("; install the package {p}")).unwrap_or_default())]
     Missing {
-        /// Its name.
         program: String,
-        /// The Debian package that has it.
+        /// The Debian package that provides the program.
         package: Option<&'static str>,
     },
-    /// It is installed but cannot be started or watched.
+    /// The program exists but could not be started or monitored.
     #[error("cannot {operation} {program}")]
     Io {
-        /// `start`, `read the output of`.
+        /// A verb that completes "cannot ...", such as `start` or `read the output of`.
         operation: &'static str,
-        /// Its name.
         program: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It ended with a code that means failure, or by a signal.
+    /// The program exited with a failure status or was killed by a signal.
     #[error("{command} failed ({status}){}", after_colon(said))]
     Failed {
-        /// Its name and arguments.
+        /// The command line.
         command: String,
         /// Exit code or signal.
         status: String,
-        /// The end of its output.
+        /// The last lines of output.
         said: String,
     },
-    /// It did not end within its time and was killed.
-    #[error("{command} did not end within {} s and was killed{}", after.as_secs_f32(), after_colon(said))]
+    /// The program exceeded its timeout and was killed.
+    #[error("{command} timed out after {} s and was killed{}", after.as_secs_f32(), after_colon(said))]
     TimedOut {
-        /// Its name and arguments.
+        /// The command line.
         command: String,
-        /// The time it had.
+        /// The timeout.
         after: Duration,
-        /// The end of its output.
+        /// The last lines of output.
         said: String,
     },
-    /// It printed more than its limit and was killed.
+    /// The program exceeded its output limit and was killed.
     #[error("{command} printed more than {limit_bytes} bytes and was killed")]
     TooMuch {
-        /// Its name and arguments.
+        /// The command line.
         command: String,
-        /// The limit.
         limit_bytes: usize,
     },
 }
@@ -110,7 +108,7 @@ fn after_colon(said: &str) -> String {
     if said.is_empty() { String::new() } else { format!(": {said}") }
 }
 
-/// A program's invocation as a value: plans and tests compare it, [`Program::run`] runs it.
+/// A command to run. Unlike [`Command`], it can be cloned, compared and shown in a plan.
 ///
 /// ```
 /// let ext4 = stead_os::Program::new("mkfs.ext4").package("e2fsprogs").args(["-q", "/dev/vdb"]);
@@ -131,26 +129,26 @@ pub struct Program {
     output_bytes: usize,
 }
 
-/// Output of a program that succeeded.
+/// The output of a successful program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Output {
-    /// Its exit code: 0 or an accepted one.
+    /// The exit code: 0, or one allowed by [`Program::accept`].
     pub code: i32,
-    /// All of its standard output.
     pub stdout: Vec<u8>,
-    /// The end of its standard error.
+    /// The last 64 KiB of stderr.
     pub stderr: Vec<u8>,
 }
 
 impl Output {
-    /// Its standard output as text.
+    /// Returns stdout as text, replacing invalid UTF-8.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.stdout).into_owned()
     }
 }
 
 impl Program {
-    /// The program of this name in [`PATH`] or in this process's own, or at this path if the name contains a slash.
+    /// Creates a command. `name` is looked up in [`PATH`] and then in this process's `PATH`, unless it contains a
+    /// slash.
     pub fn new(name: impl Into<OsString>) -> Self {
         Self {
             name: name.into(),
@@ -166,74 +164,72 @@ impl Program {
             output_bytes: DEFAULT_OUTPUT_BYTES,
         }
     }
-    /// Sets the Debian package that contains it, for the error when it is missing.
+    /// Sets the Debian package to suggest if the program is missing.
     #[must_use]
     pub fn package(mut self, package: &'static str) -> Self {
         self.package = Some(package);
         self
     }
-    /// Adds an argument.
     #[must_use]
     pub fn arg(mut self, argument: impl Into<OsString>) -> Self {
         self.arguments.push(argument.into());
         self
     }
-    /// Adds arguments.
     #[must_use]
     pub fn args(mut self, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> Self {
         self.arguments.extend(arguments.into_iter().map(Into::into));
         self
     }
-    /// Adds a variable to the environment, which otherwise is `PATH` and `LC_ALL=C`.
+    /// Sets an environment variable. By default the environment contains only `PATH` and `LC_ALL=C`.
     #[must_use]
     pub fn env(mut self, key: impl Into<OsString>, value: impl Into<OsString>) -> Self {
         self.environment.push((key.into(), value.into()));
         self
     }
-    /// Keeps the caller's environment (proxies, directories for temporary files); `PATH` and `LC_ALL=C` override it.
+    /// Inherits the caller's environment, such as proxy settings and TMPDIR. `PATH` and `LC_ALL` are still overridden.
     #[must_use]
     pub fn inherit_env(mut self) -> Self {
         self.inherit = true;
         self
     }
-    /// Leaves out a variable of the caller's environment.
+    /// Removes a variable from the inherited environment.
     #[must_use]
     pub fn env_remove(mut self, key: impl Into<OsString>) -> Self {
         self.removed.push(key.into());
         self
     }
-    /// Takes the program from the tree at this path and runs it with that tree as its root.
+    /// Looks up the program under `root` and runs it chrooted there.
     #[must_use]
     pub fn root(mut self, root: impl Into<PathBuf>) -> Self {
         self.root = Some(root.into());
         self
     }
-    /// Runs it in this directory instead of `/`.
+    /// Sets the working directory. The default is `/`.
     #[must_use]
     pub fn directory(mut self, directory: impl Into<PathBuf>) -> Self {
         self.directory = Some(directory.into());
         self
     }
-    /// Accepts this exit code as success, beside 0.
+    /// Treats this exit code as success, in addition to 0.
     #[must_use]
     pub fn accept(mut self, code: i32) -> Self {
         self.accepted.push(code);
         self
     }
-    /// Kills it after this time. The default is 300 s.
+    /// Sets the time after which the program is killed. The default is 300 s.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
-    /// Kills it when it prints more than this on standard output. The default is 4 MiB.
+    /// Sets the amount of stdout after which the program is killed. The default is 4 MiB.
     #[must_use]
     pub fn output_limit(mut self, bytes: usize) -> Self {
         self.output_bytes = bytes;
         self
     }
 
-    /// The whole argument vector as text, for plans.
+    /// Returns the argument vector, including the program name.
     pub fn argv(&self) -> Vec<String> {
         std::iter::once(&self.name)
             .chain(&self.arguments)
@@ -241,7 +237,7 @@ impl Program {
             .collect()
     }
 
-    /// Name and arguments in one line, for messages; a long one is cut.
+    /// Returns the command line for messages, truncated if it is long.
     pub fn line(&self) -> String {
         let mut line = self.argv().join(" ");
         if let Some((end, _)) = line.char_indices().nth(SHOWN_LINE_CHARS) {
@@ -251,10 +247,11 @@ impl Program {
         line
     }
 
-    /// As a [`Command`] with its environment and without standard input, for callers that start it and wait for it.
+    /// Returns a [`Command`] with the environment set up and stdin closed, for callers that manage the process
+    /// themselves.
     ///
     /// # Errors
-    /// [`CommandError::Missing`].
+    /// Returns [`CommandError::Missing`] if the program is not installed.
     pub fn command(&self) -> Result<Command, CommandError> {
         let root = self.root.as_deref();
         let missing = || CommandError::Missing { program: self.name(), package: self.package };
@@ -269,8 +266,8 @@ impl Program {
         if let Some(root) = root {
             let root =
                 CString::new(root.as_os_str().as_bytes()).map_err(|e| self.not_run("start", e.into()))?;
-            // SAFETY: between fork and exec only async-signal-safe things may happen. These are two system calls with
-            // terminated strings made before the fork: nothing is allocated, no lock is taken.
+            // SAFETY: only async-signal-safe calls are allowed between fork and exec. The closure makes two system
+            // calls with C strings that were built before the fork; it does not allocate or lock.
             #[allow(unsafe_code)]
             unsafe {
                 command.pre_exec(move || {
@@ -285,22 +282,19 @@ impl Program {
         Ok(command)
     }
 
-    /// Runs it and waits for its end. Processes that it leaves in the background keep running, and their output is not
-    /// waited for.
+    /// Runs the program and waits for it to exit. Background processes that it starts keep running and are not waited
+    /// for.
     ///
     /// # Errors
-    /// [`CommandError`]: every exit code except 0 and the accepted ones is a failure.
+    /// Any exit code other than 0 or an accepted one is an error.
     pub fn run(&self) -> Result<Output, CommandError> {
         self.run_with(|_| {})
     }
 
-    /// As [`Program::run`], with a last change to the command, e.g. a hook that runs in the child before exec.
-    ///
-    /// # Errors
-    /// As [`Program::run`].
+    /// Like [`Program::run`], but lets `change` adjust the [`Command`] first, for example to add a pre-exec hook.
     pub fn run_with(&self, change: impl FnOnce(&mut Command)) -> Result<Output, CommandError> {
         let mut command = self.command()?;
-        // Its own process group, so that its children are killed with it.
+        // Use a new process group, so that killing the program also kills its children.
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         change(&mut command);
         let mut child = command.spawn().map_err(|e| self.not_run("start", e))?;
@@ -334,39 +328,39 @@ impl Program {
         }
     }
 
-    /// The error of an invocation that the caller ran: how it ended and what it printed.
+    /// Builds the error for a failed run that the caller managed itself.
     pub fn failed(&self, status: impl fmt::Display, stderr: &[u8], stdout: &[u8]) -> CommandError {
         CommandError::Failed { command: self.line(), status: status.to_string(), said: said(stderr, stdout) }
     }
 
-    /// Its name.
     pub fn name(&self) -> String {
         self.name.to_string_lossy().into_owned()
     }
 
-    /// The error of an invocation that could not be started or watched.
+    /// Builds the error for a program that could not be started or monitored.
     pub fn not_run(&self, operation: &'static str, source: io::Error) -> CommandError {
         CommandError::Io { operation, program: self.name(), source }
     }
 }
 
-/// The program of this name in [`PATH`], or at this path if the name contains a slash; `None` when there is none.
+/// Looks up a program in [`PATH`] and then in this process's `PATH`. A name with a slash is used as a path.
 pub fn find(name: impl AsRef<OsStr>) -> Option<PathBuf> {
     find_in(None, name.as_ref())
 }
 
-/// As [`find`], but the caller's own `PATH` comes first: for programs that people install beside an older one.
+/// Like [`find`], but searches this process's `PATH` first. Use it for programs of which users install a newer version
+/// than the system's.
 pub fn find_own(name: impl AsRef<OsStr>) -> Option<PathBuf> {
     let own = std::env::var_os("PATH").unwrap_or_default();
     let mut dirs = std::env::split_paths(&own).filter(|dir| dir.is_absolute());
     dirs.find_map(|dir| find(dir.join(name.as_ref()))).or_else(|| find(name))
 }
 
-/// As [`find`], in the tree at `root`; the path is relative to that root.
+/// Like [`find`], but searches under `root`. The result is the path as seen from inside that root.
 fn find_in(root: Option<&Path>, name: &OsStr) -> Option<PathBuf> {
     let executable = |path: &Path| match root {
         None => path.metadata().is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0),
-        // A link may be absolute, so it is not followed from outside the tree.
+        // Do not follow symlinks, because an absolute target would resolve outside the root.
         Some(root) => path
             .strip_prefix("/")
             .is_ok_and(|path| root.join(path).symlink_metadata().is_ok_and(|m| !m.is_dir())),
@@ -379,7 +373,7 @@ fn find_in(root: Option<&Path>, name: &OsStr) -> Option<PathBuf> {
     PATH.split(':').map(PathBuf::from).chain(own).map(|dir| dir.join(name)).find(|path| executable(path))
 }
 
-/// The last lines that a program printed: on standard error or, if that is empty, on standard output.
+/// Returns the last lines of stderr, or of stdout if stderr is empty.
 pub fn said(stderr: &[u8], stdout: &[u8]) -> String {
     let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
     let text = Some(text(stderr)).filter(|t| !t.is_empty()).unwrap_or_else(|| text(stdout));
@@ -399,7 +393,7 @@ fn kill(child: &mut Child) {
         let mut fds = [PollFd::new(&pidfd, PollFlags::IN)];
         while matches!(poll(&mut fds, Some(&until(deadline))), Err(Errno::INTR)) {}
     }
-    // A program that hangs in the kernel stays a zombie of this process.
+    // A program that is stuck in the kernel is left to become a zombie.
     let _ = child.try_wait();
 }
 
@@ -408,14 +402,14 @@ fn until(deadline: Instant) -> Timespec {
     Timespec { tv_sec: left.as_secs().try_into().unwrap_or(i64::MAX), tv_nsec: left.subsec_nanos().into() }
 }
 
-/// How watching a program ended.
+/// Why monitoring a program stopped.
 enum End {
     Exited,
     Late,
     TooMuch,
 }
 
-/// What a running program has printed so far.
+/// Collects the output of a running program.
 struct Watch {
     pidfd: rustix::fd::OwnedFd,
     stdout: Vec<u8>,
@@ -432,7 +426,8 @@ impl Watch {
         Ok(Self { pidfd, stdout: Vec::new(), stderr: Vec::new(), limit_bytes })
     }
 
-    /// Reads until the program has ended, without another thread: the caller may be in a namespace that allows none.
+    /// Reads output until the program exits or exceeds a limit. Uses poll(2), because the caller may be in a namespace
+    /// where it cannot create threads.
     fn until(&mut self, child: &Child, deadline: Instant) -> io::Result<End> {
         let [mut stdout, mut stderr] = pipes(child);
         loop {
@@ -442,16 +437,16 @@ impl Watch {
                 match poll(&mut fds, Some(&until(deadline))) {
                     Err(Errno::INTR) => continue,
                     Err(e) => return Err(e.into()),
-                    // Noted before the pipes are read: they then hold everything printed up to the end.
+                    // Check for exit before reading, so that the pipes then hold all remaining output.
                     Ok(ready) => (!fds[0].revents().is_empty(), ready == 0),
                 }
             };
-            // One byte above the limit shows that there is more.
+            // Read one byte past the limit to detect that it was exceeded.
             read_available(&mut stdout, &mut self.stdout, self.limit_bytes.saturating_add(1))?;
             if self.stdout.len() > self.limit_bytes {
                 return Ok(End::TooMuch);
             }
-            // Only its end matters.
+            // Keep only the end of stderr.
             read_available(&mut stderr, &mut self.stderr, usize::MAX)?;
             let excess = self.stderr.len().saturating_sub(STDERR_BYTES);
             self.stderr.drain(..excess);
@@ -469,10 +464,10 @@ fn pipes(child: &Child) -> [Option<BorrowedFd<'_>>; 2] {
     [child.stdout.as_ref().map(AsFd::as_fd), child.stderr.as_ref().map(AsFd::as_fd)]
 }
 
-/// Reads what the pipe holds, up to `most` bytes in `into`, but no more than a pipe's capacity at once: a program that
-/// prints without end must not keep its watcher here. At its end the pipe becomes `None`.
+/// Appends the available data to `into`, up to `most` bytes in total, and sets `pipe` to `None` at EOF. Reads at most
+/// one pipe buffer per call, so that a program with endless output cannot stall the timeout check.
 fn read_available(pipe: &mut Option<BorrowedFd<'_>>, into: &mut Vec<u8>, most: usize) -> io::Result<()> {
-    /// The largest capacity that Linux gives an ordinary pipe.
+    /// The default maximum capacity of a pipe on Linux.
     const PIPE_BYTES: usize = 1 << 20;
     let mut buffer = [0; 16 << 10];
     let mut round = 0;
@@ -546,7 +541,7 @@ mod tests {
         assert_eq!(missing.run().unwrap_err().to_string(), "stead-no-such-program is not installed");
         assert_eq!(
             missing.package("some-package").run().unwrap_err().to_string(),
-            "stead-no-such-program is not installed; it comes with the package some-package"
+            "stead-no-such-program is not installed; install the package some-package"
         );
         assert!(matches!(Program::new("/etc/passwd").run(), Err(CommandError::Missing { .. })));
         assert!(find("sh").is_some_and(|p| p.ends_with("sh")) && find("/no/sh").is_none());
@@ -567,18 +562,18 @@ mod tests {
         assert_eq!(found("/usr/sbin/link"), Some("/usr/sbin/link".into()));
         assert_eq!((found("sh"), found("dir")), (None, None));
         let missing = Program::new("sh").root(tree.path()).package("dash").run().unwrap_err();
-        assert_eq!(missing.to_string(), "sh is not installed; it comes with the package dash");
+        assert_eq!(missing.to_string(), "sh is not installed; install the package dash");
     }
 
-    /// The time limit and the error of a script that never ends. It gets more time if a busy machine did not let it say
-    /// anything.
+    /// Runs a script that never exits and returns the timeout and the error. Retries with a longer timeout if a busy
+    /// host killed the script before it printed anything.
     fn killed_after_a_word(script: &str) -> (f64, CommandError) {
         let run = |seconds| sh(script).timeout(Duration::from_secs_f64(seconds)).run().unwrap_err();
         [0.5, 4.5, 60.5]
             .into_iter()
             .map(|seconds| (seconds, run(seconds)))
             .find(|(_, error)| !matches!(error, CommandError::TimedOut { said, .. } if said.is_empty()))
-            .expect("it says something")
+            .expect("the script prints before the longest timeout")
     }
 
     #[test]
@@ -588,7 +583,7 @@ mod tests {
         assert_eq!(sh("printf 12345").output_limit(5).run().unwrap().stdout, b"12345");
         let error = sh("yes").output_limit(5).run().unwrap_err();
         assert!(matches!(error, CommandError::TooMuch { limit_bytes: 5, .. }), "{error:?}");
-        // Without a bound on each read this would never end.
+        // This would never return without the bound on each read.
         let (_, error) = killed_after_a_word("yes >&2");
         assert!(matches!(&error, CommandError::TimedOut { said, .. } if said.ends_with("y\ny")), "{error:?}");
     }
@@ -599,7 +594,7 @@ mod tests {
         let file = dir.path().join("pid");
         let script = format!("sleep 1000 & echo $! >{}; echo waiting >&2; wait", file.display());
         let (seconds, error) = killed_after_a_word(&script);
-        let expected = format!("did not end within {seconds} s and was killed: waiting");
+        let expected = format!("timed out after {seconds} s and was killed: waiting");
         assert!(error.to_string().ends_with(&expected), "{error}");
         let pid = std::fs::read_to_string(file).unwrap();
         let ended = || {

@@ -1,4 +1,4 @@
-//! The error of an operation on a path, and how an error is shown with its causes.
+//! I/O errors with the operation and path, and formatting of error chains.
 
 use std::{
     error::Error,
@@ -7,43 +7,37 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Writes a line to standard error, if it can be written. `eprintln!` panics where it cannot, as on a full disk: whoever watches over
-/// something must not end by that.
+/// Writes a line to stderr and ignores write errors. `eprintln!` panics if the write fails, for example on a full disk,
+/// which must not kill a supervisor.
 pub fn note(text: impl fmt::Display) {
     let _ = io::stderr().write_all(format!("stead: {text}\n").as_bytes());
 }
 
-/// An operation on a path failed.
+/// An I/O error with the operation and path that caused it.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {operation} {}", .path.display())]
 pub struct PathError {
-    /// What was tried, as a verb that the path completes: `read`, `attach a loop device to`.
+    /// A verb that completes "cannot ... PATH", such as `read` or `attach a loop device to`.
     pub operation: &'static str,
-    /// The path.
     pub path: PathBuf,
-    /// Why it failed.
     #[source]
     pub source: io::Error,
 }
 
 impl PathError {
-    /// For `map_err`: adds operation and path to an I/O error.
+    /// Returns a closure for `map_err` that adds the operation and path to an I/O error.
     pub fn new<E: Into<io::Error>>(operation: &'static str, path: &Path) -> impl FnOnce(E) -> Self + Copy {
         move |source| Self { operation, path: path.to_owned(), source: source.into() }
     }
 
-    /// The kind of the I/O error.
     pub fn kind(&self) -> io::ErrorKind {
         self.source.kind()
     }
 }
 
-/// Adds operation and path to the error of a result.
+/// Adds the operation and path to the error in a `Result`.
 pub trait PathContext<T> {
-    /// Turns the error into a [`PathError`].
-    ///
-    /// # Errors
-    /// The result's own.
+    /// Converts the error into a [`PathError`].
     fn at(self, operation: &'static str, path: impl AsRef<Path>) -> Result<T, PathError>;
 }
 
@@ -53,7 +47,7 @@ impl<T, E: Into<io::Error>> PathContext<T> for Result<T, E> {
     }
 }
 
-/// Shows an error and its causes as `error: cause: cause`. A cause whose text is already shown is left out.
+/// Displays an error and its causes as `error: cause: cause`. A cause is skipped if its text has already been shown.
 #[derive(Debug, Clone, Copy)]
 pub struct Chain<'e>(pub &'e (dyn Error + 'static));
 
@@ -63,13 +57,13 @@ impl fmt::Display for Chain<'_> {
     }
 }
 
-/// An error and its causes in one text, as [`Chain`] shows them.
+/// Formats an error and its causes like [`Chain`].
 pub fn chain(error: &(dyn Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
         let part = cause.to_string();
-        // Some errors pass their cause through or quote it.
+        // Some errors forward or quote their cause.
         if !text.contains(&part) {
             text.push_str(": ");
             text.push_str(&part);
@@ -85,7 +79,7 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     enum Outer {
-        #[error("node n1 does not start")]
+        #[error("cannot start node n1")]
         Start(#[source] PathError),
         #[error(transparent)]
         Through(PathError),
@@ -102,7 +96,7 @@ mod tests {
         let why = "No such file or directory (os error 2)";
         assert_eq!(inner().kind(), io::ErrorKind::NotFound);
         assert_eq!(chain(&inner()), format!("cannot read /a: {why}"));
-        assert_eq!(chain(&Outer::Start(inner())), format!("node n1 does not start: cannot read /a: {why}"));
+        assert_eq!(chain(&Outer::Start(inner())), format!("cannot start node n1: cannot read /a: {why}"));
         assert_eq!(chain(&Outer::Through(inner())), format!("cannot read /a: {why}"));
         assert_eq!(chain(&Outer::Quoting(inner())), format!("twice: cannot read /a: {why}"));
         assert_eq!(Chain(&inner()).to_string(), chain(&inner()));

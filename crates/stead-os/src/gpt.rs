@@ -1,96 +1,92 @@
-//! GUID partition tables (UEFI specification, chapter 5): a table as a value, and the bytes of its two copies.
+//! Parses and serializes GUID partition tables (UEFI specification, chapter 5). Does no I/O, and supports only 512-byte
+//! sectors.
 //!
-//! Pure: reads and writes nothing by itself. Knows disks with sectors of 512 bytes only.
-//!
-//! The crate `gpt` numbers partitions anew when it writes, and leaves the second copy where it was when a disk has grown.
+//! The `gpt` crate is not used because it renumbers partitions when writing and does not move the backup table after a
+//! disk has grown.
 
-/// Size of a sector. Disks with larger logical sectors have their tables elsewhere.
+/// The logical sector size. Disks with larger sectors store their tables at other offsets.
 pub const SECTOR: u64 = 512;
-/// Entries of a table, as everybody makes them.
+/// The conventional number of partition entries.
 const ENTRIES: usize = 128;
-/// Size of an entry, in bytes.
+/// Size of a partition entry, in bytes.
 const ENTRY: usize = 128;
-/// Size of a header without its padding, in bytes.
+/// Size of the header without padding, in bytes.
 const HEADER: usize = 92;
-/// Sectors of the entries.
+/// Number of sectors in the partition entry array.
 const ENTRY_SECTORS: u64 = (ENTRIES * ENTRY) as u64 / SECTOR;
-/// Bytes of the first copy, from the disk's second sector on: header and entries.
+/// Size of the primary GPT (header and entries), which starts at LBA 1.
 pub const COPY_BYTES: usize = (1 + ENTRY_SECTORS as usize) * SECTOR as usize;
-/// Characters of a partition's name.
+/// Maximum length of a partition name, in UTF-16 code units.
 const NAME: usize = 36;
 
-/// An identifier as it is on the disk, where its first three parts are little-endian.
+/// A GUID in on-disk byte order, where the first three fields are little-endian.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Guid(pub [u8; 16]);
 
 impl Guid {
-    /// Type of an EFI system partition: C12A7328-F81F-11D2-BA4B-00A0C93EC93B.
+    /// The EFI system partition type: C12A7328-F81F-11D2-BA4B-00A0C93EC93B.
     pub const EFI_SYSTEM: Self =
         Self([0x28, 0x73, 0x2a, 0xc1, 0x1f, 0xf8, 0xd2, 0x11, 0xba, 0x4b, 0, 0xa0, 0xc9, 0x3e, 0xc9, 0x3b]);
-    /// Type of the partition that GRUB is in for a BIOS: 21686148-6449-6E6F-744E-656564454649.
+    /// The BIOS boot partition type, which holds GRUB's core image: 21686148-6449-6E6F-744E-656564454649.
     pub const BIOS_BOOT: Self = Self(*b"Hah!IdontNeedEFI");
-    /// Type of a Linux filesystem: 0FC63DAF-8483-4772-8E79-3D69D8477DE4.
+    /// The Linux filesystem partition type: 0FC63DAF-8483-4772-8E79-3D69D8477DE4.
     pub const LINUX: Self = Self([
         0xaf, 0x3d, 0xc6, 0x0f, 0x83, 0x84, 0x72, 0x47, 0x8e, 0x79, 0x3d, 0x69, 0xd8, 0x47, 0x7d, 0xe4,
     ]);
 
-    /// One made of bytes that are as good as random, marked as such (RFC 9562, version 8: a scheme of one's own).
+    /// Builds a version 8 (custom) UUID from random or hashed bytes; see RFC 9562.
     pub fn from_random(bytes: [u8; 16]) -> Self {
         let mut own = bytes;
-        // The version is in the high bits of the third part, whose last byte is the high one on the disk.
+        // The version is in the top bits of the third field, which is little-endian on disk.
         own[7] = own[7] & 0x0f | 0x80;
         own[8] = own[8] & 0x3f | 0x80;
         Self(own)
     }
 }
 
-/// A partition.
+/// A GPT partition entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Partition {
-    /// Its number, from 1.
+    /// The partition number, starting at 1.
     pub number: u32,
-    /// What it is for.
+    /// The partition type GUID.
     pub kind: Guid,
-    /// Its identifier.
+    /// The unique partition GUID.
     pub id: Guid,
-    /// First sector.
+    /// The starting LBA.
     pub first: u64,
-    /// Last sector.
+    /// The ending LBA, inclusive.
     pub last: u64,
-    /// Name: at most 36 characters count.
+    /// The partition name, truncated to 36 UTF-16 code units on disk.
     pub name: String,
 }
 
-/// A table.
+/// A GUID partition table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
-    /// The disk's identifier.
+    /// The disk GUID.
     pub disk: Guid,
-    /// Sectors of the disk that it was made for.
+    /// The size of the disk in sectors when the table was written.
     pub sectors: u64,
-    /// Partitions, by number.
+    /// The partitions, sorted by number.
     pub partitions: Vec<Partition>,
 }
 
-/// The bytes are not a table, or not one that is understood here.
+/// An error from parsing a GPT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum GptError {
-    /// There is none.
-    #[error("there is no GUID partition table")]
+    #[error("no GUID partition table found")]
     Missing,
-    /// A checksum is wrong.
-    #[error("the GUID partition table is damaged")]
+    /// A checksum does not match, or the table is truncated.
+    #[error("the GUID partition table is corrupt")]
     Damaged,
-    /// Its entries have another size or number.
-    #[error("the GUID partition table has an unusual form")]
+    /// The header or the entry array has a non-standard size or position.
+    #[error("the GUID partition table has an unsupported layout")]
     Unusual,
 }
 
 impl Table {
-    /// Reads the first copy: the [`COPY_BYTES`] from the disk's second sector on.
-    ///
-    /// # Errors
-    /// [`GptError`].
+    /// Parses the primary GPT, given the [`PRIMARY_BYTES`] that start at LBA 1.
     pub fn parse(copy: &[u8]) -> Result<Self, GptError> {
         let header = copy.get(..HEADER).ok_or(GptError::Missing)?;
         if !header.starts_with(b"EFI PART") {
@@ -119,18 +115,18 @@ impl Table {
         })
     }
 
-    /// The first sector after the partitions and the first copy.
+    /// Returns the first sector after the primary GPT and all partitions.
     pub fn free_from(&self) -> u64 {
         let ends = self.partitions.iter().map(|p| p.last.saturating_add(1));
         ends.max().unwrap_or_default().max(2 + ENTRY_SECTORS)
     }
 
-    /// The last sector that a partition may have.
+    /// Returns the last usable LBA.
     pub fn last_usable(&self) -> u64 {
         self.sectors.saturating_sub(2 + ENTRY_SECTORS)
     }
 
-    /// The copy that begins at the disk's second sector.
+    /// Serializes the primary GPT, which starts at LBA 1.
     pub fn first_copy(&self) -> Vec<u8> {
         let entries = self.entries();
         let mut copy = self.header(&entries, 1, self.sectors.saturating_sub(1), 2);
@@ -138,7 +134,7 @@ impl Table {
         copy
     }
 
-    /// The copy at the disk's end, and the sector at which it begins.
+    /// Serializes the backup GPT at the end of the disk. Also returns its starting LBA.
     pub fn second_copy(&self) -> (u64, Vec<u8>) {
         let mut copy = self.entries();
         let at = self.last_usable() + 1;
@@ -147,12 +143,11 @@ impl Table {
         (at, copy)
     }
 
-    /// The partition table that the disk shows to who knows no other: one partition that is the whole disk. It begins at byte 446 of the
-    /// first sector, and takes the rest of it.
+    /// Returns the protective MBR: a single partition that covers the disk. Write it at offset 446 of the first sector.
     pub fn protective(&self) -> [u8; 66] {
         let mut table = [0; 66];
         let sectors = u32::try_from(self.sectors.saturating_sub(1)).unwrap_or(u32::MAX);
-        // Not bootable; from head 0, sector 2 to the last one that can be said.
+        // Not bootable, type 0xEE, from head 0 sector 2 to the maximum CHS address.
         table[1..8].copy_from_slice(&[0, 2, 0, 0xee, 0xff, 0xff, 0xff]);
         table[8..12].copy_from_slice(&1u32.to_le_bytes());
         table[12..16].copy_from_slice(&sectors.to_le_bytes());
@@ -177,7 +172,7 @@ impl Table {
         entries
     }
 
-    /// A sector.
+    /// Serializes a header, padded to one sector.
     fn header(&self, entries: &[u8], own: u64, other: u64, entries_at: u64) -> Vec<u8> {
         let mut header = vec![0; SECTOR as usize];
         let mut put = |at: usize, bytes: &[u8]| header[at..at + bytes.len()].copy_from_slice(bytes);
@@ -213,7 +208,7 @@ fn partition(position: u32, entry: &[u8]) -> Partition {
     }
 }
 
-/// A little-endian number of `length` bytes.
+/// Reads a little-endian integer of `length` bytes.
 fn number(bytes: &[u8], at: usize, length: usize) -> u64 {
     bytes[at..at + length].iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte))
 }
@@ -222,7 +217,7 @@ fn guid(bytes: &[u8], at: usize) -> Guid {
     Guid(std::array::from_fn(|i| bytes[at + i]))
 }
 
-/// The checksum of Ethernet and gzip.
+/// CRC-32 as used by Ethernet and gzip.
 fn crc32(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(u32::MAX, |sum, byte| {
         (0..8).fold(sum ^ u32::from(*byte), |sum, _| sum >> 1 ^ (0xedb8_8320 & (sum & 1).wrapping_neg()))
@@ -261,7 +256,7 @@ mod tests {
         assert_eq!((table.free_from(), table.last_usable()), (8192, 99_966));
         let (at, second) = table.second_copy();
         assert_eq!((at, at + second.len() as u64 / SECTOR), (99_967, 100_000));
-        // Both have the same entries.
+        // The primary and the backup have the same entries.
         assert_eq!(second[..ENTRIES * ENTRY], copy[SECTOR as usize..]);
     }
 

@@ -1,8 +1,8 @@
-//! Operations on Linux that more than one crate of Stead needs.
+//! Linux helpers shared by Stead's crates: the mount table, loop devices, partition tables, route lookups, cgroups,
+//! running programs, QMP and error formatting.
 //!
-//! Owns mechanism only: reading the mount table, attaching loop devices, partition tables, route lookups, entering cgroups, running programs,
-//! speaking QMP, and errors that show their file and causes. Makes no decisions, keeps no state, and depends on no other crate
-//! of Stead.
+//! This crate provides mechanisms and leaves policy to its callers. It keeps no state and depends on no other Stead
+//! crate.
 
 pub mod cgroup;
 pub mod command;

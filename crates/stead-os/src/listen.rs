@@ -1,4 +1,4 @@
-//! Unix sockets that only their user can connect to.
+//! Unix sockets that only their owner can connect to.
 
 use crate::{PathContext, PathError};
 use rustix::{
@@ -7,19 +7,16 @@ use rustix::{
 };
 use std::{os::unix::net::UnixListener, path::Path};
 
-/// Makes a socket for this user, which does not block. `backlog` connections may wait to be accepted.
-///
-/// # Errors
-/// Something is there, or no socket can be made there.
+/// Creates a non-blocking listener with mode 0600. Fails if `path` already exists.
 pub fn private(path: &Path, backlog: i32) -> Result<UnixListener, PathError> {
     let make = || -> rustix::io::Result<UnixListener> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-        // Linux gives this mode to the file: nobody else can connect, not even for a moment.
+        // Linux applies this mode to the socket file at bind time, so there is no window in which others can connect.
         fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
         bind(&socket, &SocketAddrUnix::new(path)?)?;
         listen(&socket, backlog)?;
         Ok(socket.into())
     };
-    make().at("make a socket at", path)
+    make().at("create a socket at", path)
 }

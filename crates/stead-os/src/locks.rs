@@ -1,21 +1,21 @@
-//! Whether somebody else has locked a part of a file.
+//! Tests for byte-range locks held by other processes.
 
-#![allow(unsafe_code)] // the one call that no safe interface offers: rustix asks only for the locks of processes
+#![allow(unsafe_code)] // rustix does not wrap F_OFD_GETLK
 
 use std::{fs::File, io, os::fd::AsRawFd};
 
-/// Whether another open file description has a lock on this byte that keeps others from writing it, or reads it under one. Changes nothing.
+/// Returns whether another open file description holds a read or write lock on this byte. Does not take a lock.
 ///
 /// # Errors
-/// The filesystem has no locks.
+/// Fails if the filesystem does not support locks.
 pub fn is_locked(file: &File, byte: i64) -> io::Result<bool> {
-    // SAFETY: a plain structure of numbers, for which zeros are valid.
+    // SAFETY: `flock` contains only integers, so all zeros is a valid value.
     let mut lock: libc::flock = unsafe { std::mem::zeroed() };
     lock.l_type = libc::F_WRLCK as _;
     lock.l_whence = libc::SEEK_SET as _;
     lock.l_start = byte;
     lock.l_len = 1;
-    // SAFETY: the descriptor is open, and the structure lives through the call, which fills it.
+    // SAFETY: the descriptor is open, and `lock` outlives the call that writes to it.
     match unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_GETLK, &raw mut lock) } {
         0 => Ok(i32::from(lock.l_type) != libc::F_UNLCK),
         _ => Err(io::Error::last_os_error()),

@@ -1,6 +1,4 @@
-//! The mount table in `/proc/<pid>/mountinfo` (proc_pid_mountinfo(5)).
-//!
-//! Owns the syntax. Neither mounts nor unmounts.
+//! Parses the mount table in `/proc/<pid>/mountinfo`; see proc_pid_mountinfo(5).
 
 use crate::{PathContext, PathError};
 use std::{
@@ -11,62 +9,60 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The table of the calling thread: a thread may have its own mount namespace.
+/// Use the calling thread's table, because a thread can have its own mount namespace.
 const TABLE: &str = "/proc/thread-self/mountinfo";
 
-/// Room for the table of a host with some fifty mounts.
+/// Initial buffer size, enough for about fifty mounts.
 const TABLE_BYTES: usize = 16 << 10;
 
-/// One mount.
+/// An entry in the mount table.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Mount {
-    /// Its number, unique while it is mounted.
+    /// The mount ID, which may be reused after unmounting.
     pub id: u32,
-    /// The number of its parent mount.
+    /// The ID of the parent mount.
     pub parent: u32,
     /// The filesystem's device, as `major:minor`.
     pub device: String,
-    /// The mounted directory of the filesystem; `/` for all of it.
+    /// The directory within the filesystem that is mounted. This is `/` except for bind mounts.
     pub root: PathBuf,
-    /// Its mount point, below the reader's root.
+    /// The mount point, relative to the process's root.
     pub at: PathBuf,
-    /// Options of this mount, e.g. `ro` and `nodev`.
+    /// Per-mount options, such as `ro` and `nodev`.
     pub options: Vec<String>,
-    /// Propagation, e.g. `shared:7`; empty for a private mount.
+    /// Propagation fields, such as `shared:7`. Empty for a private mount.
     pub propagation: Vec<String>,
-    /// Type of the filesystem.
+    /// The filesystem type.
     pub filesystem: String,
-    /// Source of the mount: a device node or any other word, which the kernel does not check.
+    /// The mount source: a device node, or an arbitrary string for virtual filesystems.
     pub source: PathBuf,
-    /// The filesystem's own options, e.g. the controllers of a cgroup hierarchy.
+    /// Superblock options, such as the controllers of a cgroup hierarchy.
     pub super_options: Vec<String>,
 }
 
 impl Mount {
-    /// Whether the mount or its filesystem is read-only.
+    /// Returns whether the mount or its filesystem is read-only.
     pub fn is_read_only(&self) -> bool {
         let ro = |options: &[String]| options.iter().any(|o| o == "ro");
         ro(&self.options) || ro(&self.super_options)
     }
 }
 
-/// The calling thread's mounts, oldest first.
-///
-/// # Errors
-/// The table cannot be read, e.g. because `/proc` is not mounted.
+/// Returns the calling thread's mounts, oldest first. Fails if `/proc` is not mounted.
 pub fn read() -> Result<Vec<Mount>, PathError> {
-    // The kernel makes the text anew for each read, so it is read at once.
+    // The kernel regenerates the table for each read, so read it in as few calls as possible.
     let mut text = Vec::with_capacity(TABLE_BYTES);
     File::open(TABLE).and_then(|mut table| table.read_to_end(&mut text)).at("read", TABLE)?;
     Ok(parse(&text))
 }
 
-/// The mount that `path` is on: the latest mount on the longest mount point above it. Links in `path` are not followed.
+/// Returns the mount that contains `path`: the most recent one on the longest matching mount point. Symlinks are not
+/// resolved.
 pub fn holding<'m>(mounts: &'m [Mount], path: &Path) -> Option<&'m Mount> {
     mounts.iter().filter(|m| path.starts_with(&m.at)).max_by_key(|m| m.at.components().count())
 }
 
-/// Parses the table; a malformed line is skipped.
+/// Parses a mount table, skipping malformed lines.
 pub fn parse(text: &[u8]) -> Vec<Mount> {
     text.split(|b| *b == b'\n').filter_map(parse_line).collect()
 }
@@ -74,7 +70,7 @@ pub fn parse(text: &[u8]) -> Vec<Mount> {
 fn parse_line(line: &[u8]) -> Option<Mount> {
     let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
     let [id, parent, device, root, at, options, rest @ ..] = fields.as_slice() else { return None };
-    // Any number of optional fields, then a lone dash.
+    // The optional fields are terminated by a single dash.
     let dash = rest.iter().position(|f| *f == b"-")?;
     let (propagation, [_, filesystem, source, more @ ..]) = rest.split_at(dash) else { return None };
     Some(Mount {
@@ -103,13 +99,13 @@ fn text(field: &[u8]) -> String {
     String::from_utf8_lossy(&unescape(field)).into_owned()
 }
 
-/// A comma within an option is escaped, so the list is split before the escapes are undone.
+/// Splits a list of options. Splitting comes before unescaping, because a comma within an option is escaped.
 fn words(field: &[u8]) -> Vec<String> {
     field.split(|b| *b == b',').filter(|w| !w.is_empty()).map(text).collect()
 }
 
-/// Undoes the kernel's escapes: a backslash and three octal digits stand for one byte. Which bytes are escaped depends
-/// on the field and the filesystem, so all are undone.
+/// Decodes the kernel's octal escapes, such as `\040`. The set of escaped bytes varies by field and filesystem, so all
+/// escapes are decoded.
 pub fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;
@@ -175,7 +171,7 @@ mod tests {
         );
     }
 
-    /// As the kernel writes a field.
+    /// Escapes a field the way the kernel does.
     fn escape(bytes: &[u8]) -> Vec<u8> {
         let one = |b: &u8| match b {
             b' ' | b'\t' | b'\n' | b'\\' | b'#' => format!("\\{b:03o}").into_bytes(),

@@ -1,9 +1,9 @@
-//! Known values for what a process inherits: what the caller of a command happens to carry (umask, limits, ignored signals,
-//! niceness, …) does not reach what it starts.
+//! Resets the process state inherited from the caller (umask, resource limits, ignored signals, niceness and so on), so
+//! that it does not leak into machines and services.
 //!
-//! Owns the values. They are those that a VM's first process has from the kernel, with limits wide enough for engines.
+//! The values match those that the kernel gives PID 1 in a VM, with limits high enough for the engines.
 
-#![allow(unsafe_code)] // one block for each call that no safe interface offers
+#![allow(unsafe_code)] // one unsafe block per system call that has no safe wrapper
 
 use rustix::{
     fs::Mode,
@@ -11,18 +11,18 @@ use rustix::{
     thread::{CpuSet, Gid, sched_setaffinity, set_thread_groups, set_thread_res_gid},
 };
 
-/// Permissions that new files do not have: those of writing, for group and others.
+/// The umask, which removes write permission for group and others.
 pub const UMASK: u32 = 0o022;
 
-/// Limit of open files: programs that use select(2) count on the soft one, others raise it to the hard one.
+/// The open file limit. The soft limit stays at 1024 for programs that use select(2); others raise it themselves.
 const NOFILE: Rlimit = Rlimit { current: Some(1024), maximum: Some(1 << 20) };
-/// Limits other than [`NOFILE`]; `None` is no limit. Engines give them on to instances, which have their own by cgroups.
+/// All other resource limits. `None` means unlimited. Engines pass these on to instances, which cgroups limit instead.
 const LIMITS: [(Resource, Rlimit); 13] = [
     (Resource::Cpu, FREE),
     (Resource::Fsize, FREE),
     (Resource::Data, FREE),
     (Resource::Stack, Rlimit { current: Some(8 << 20), maximum: None }),
-    // No core files, until a service asks for them.
+    // Disable core dumps unless a service raises the limit.
     (Resource::Core, Rlimit { current: Some(0), maximum: None }),
     (Resource::Rss, FREE),
     (Resource::Nproc, FREE),
@@ -34,25 +34,25 @@ const LIMITS: [(Resource, Rlimit); 13] = [
     (Resource::Rttime, FREE),
 ];
 const FREE: Rlimit = Rlimit { current: None, maximum: None };
-/// Of real-time and of negative niceness: none.
+/// Allows neither real-time priority nor negative niceness.
 const NONE: Rlimit = Rlimit { current: Some(0), maximum: Some(0) };
 
-/// Sets the umask alone, for a command whose other inheritance is its user's business.
+/// Resets only the umask, for commands that should otherwise keep the user's process state.
 pub fn set_umask() {
     umask(Mode::from_raw_mode(UMASK));
 }
 
-/// Lets this process have as many open files as its hard limit says.
+/// Raises the soft limit on open files to the hard limit.
 pub fn allow_files() {
     let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
-/// Adds the directories of [`crate::command::PATH`] to this process's PATH, behind those that it has: a user's own often
-/// lacks those for root, and everything that is started must find what everything else finds.
+/// Appends the directories of [`crate::command::PATH`] to this process's `PATH`. A user's `PATH` often lacks the sbin
+/// directories, and all child processes should find the same programs.
 ///
 /// # Safety
-/// No other thread may run: the C library's environment has no lock.
+/// No other thread may be running, because libc's environment is not synchronized.
 pub unsafe fn extend_path() {
     let own = std::env::var_os("PATH").unwrap_or_default();
     let mut directories: Vec<_> = std::env::split_paths(&own).filter(|d| d.is_absolute()).collect();
@@ -62,13 +62,15 @@ pub unsafe fn extend_path() {
         }
     }
     if let Ok(all) = std::env::join_paths(directories) {
-        // SAFETY: the caller's, that there is no other thread.
+        // SAFETY: the caller guarantees that no other thread is running.
         unsafe { std::env::set_var("PATH", all) };
     }
 }
 
-/// Gives this process, and what it starts later, known values. To be called before there is a second thread: some belong
-/// to a thread. What root alone may set stays as it is for others, and so does what the kernel does not have.
+/// Resets the inherited state of this process, and thereby of its future children.
+///
+/// Call this before starting any thread, because some settings are per thread. Settings that require privileges or that
+/// the kernel lacks are skipped.
 pub fn become_known() {
     set_umask();
     for (resource, wanted) in LIMITS.into_iter().chain([
@@ -77,7 +79,7 @@ pub fn become_known() {
         (Resource::Rtprio, NONE),
     ]) {
         if setrlimit(resource, wanted).is_err() {
-            // Only CAP_SYS_RESOURCE raises a hard limit, and root of a container may not have it.
+            // Raising a hard limit requires CAP_SYS_RESOURCE, which root in a container may lack.
             let hard = getrlimit(resource).maximum;
             let within = |limit: Option<u64>| match (limit, hard) {
                 (Some(limit), Some(hard)) => Some(limit.min(hard)),
@@ -92,7 +94,7 @@ pub fn become_known() {
     signals();
     let _ = setpriority_process(None, 0);
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
-    // The kernel keeps to those that there are.
+    // The kernel ignores CPUs that do not exist.
     let mut all = CpuSet::new();
     (0..CpuSet::MAX_CPU).for_each(|cpu| all.set(cpu));
     let _ = sched_setaffinity(None, &all);
@@ -106,18 +108,18 @@ pub fn become_known() {
     }
 }
 
-/// Every signal has its default effect, and none is blocked.
+/// Restores the default action of every signal and unblocks all signals.
 fn signals() {
     for signal in 1..=libc::SIGRTMAX() {
         if signal == libc::SIGKILL || signal == libc::SIGSTOP || signal == libc::SIGPIPE {
-            // The standard library ignores SIGPIPE and gives children the default.
+            // The standard library ignores SIGPIPE, and restores the default in child processes.
             continue;
         }
-        // SAFETY: the default effect runs no code of ours; a number that is no signal, or one of the C library's own, is
-        // refused.
+        // SAFETY: SIG_DFL installs no handler. The call fails harmlessly for invalid signals and for those that libc
+        // reserves.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
     }
-    // SAFETY: the set is written by sigemptyset before it is read, and lives over both calls.
+    // SAFETY: sigemptyset initializes the set before it is read, and the set outlives both calls.
     unsafe {
         let mut none = std::mem::zeroed();
         libc::sigemptyset(&raw mut none);
@@ -125,10 +127,10 @@ fn signals() {
     }
 }
 
-/// Blocks the signals by which a program is asked to end, for the program that takes this process's place. May be called between fork and
-/// exec.
+/// Blocks SIGTERM, SIGHUP and SIGINT. The mask is inherited across exec. Safe to call between fork and exec.
 pub fn block_ends() {
-    // SAFETY: as in `signals`; both calls may be made between fork and exec (signal-safety(7)).
+    // SAFETY: sigemptyset initializes the set before it is used, and all calls are async-signal-safe
+    // (signal-safety(7)).
     unsafe {
         let mut ends = std::mem::zeroed();
         libc::sigemptyset(&raw mut ends);
@@ -139,11 +141,12 @@ pub fn block_ends() {
     }
 }
 
-/// Time-sharing without priorities, memory of any node, and the personality of Linux.
+/// Resets the CPU scheduling policy, I/O priority, NUMA policy, transparent huge page setting and personality.
 fn scheduling() {
     const IOPRIO_WHO_PROCESS: libc::c_long = 1;
     let ordinary = libc::sched_param { sched_priority: 0 };
-    // SAFETY: each call takes numbers, or a pointer to a value that lives over it; none writes to memory of ours.
+    // SAFETY: each call takes integers or a pointer to a value that outlives it, and none writes to this process's
+    // memory.
     unsafe {
         libc::sched_setscheduler(0, libc::SCHED_OTHER, &raw const ordinary);
         libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0 as libc::c_long, 0 as libc::c_long);
@@ -158,9 +161,9 @@ fn scheduling() {
     }
 }
 
-/// A session keyring of its own, so that keys of the caller's session are not possessed.
+/// Joins a new session keyring, which drops access to the keys of the caller's session.
 fn keyring() {
     const KEYCTL_JOIN_SESSION_KEYRING: libc::c_long = 1;
-    // SAFETY: without a name the call takes no memory of ours, and makes an anonymous keyring.
+    // SAFETY: with a null name, the call reads no memory and creates an anonymous keyring.
     unsafe { libc::syscall(libc::SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, 0 as libc::c_long) };
 }

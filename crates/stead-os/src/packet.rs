@@ -1,8 +1,8 @@
-//! Packet sockets: copies of all frames that pass a link, in both directions, with timestamps and VLAN tags.
+//! Captures the frames that an interface sends and receives, with timestamps and VLAN tags, using packet(7) sockets.
 //!
-//! Owns the system calls for them, which rustix lacks. Does not parse frames.
+//! This wraps the system calls, which rustix lacks. Callers parse the frames.
 
-#![allow(unsafe_code)] // one block for each call that no safe interface offers
+#![allow(unsafe_code)] // one unsafe block per system call that has no safe wrapper
 
 use rustix::io::Errno;
 use std::{
@@ -12,45 +12,45 @@ use std::{
     time::Duration,
 };
 
-/// Receive buffer in bytes: 20 ms at 3 Gbit/s.
+/// Size of the receive buffer, which holds 20 ms of traffic at 3 Gbit/s.
 const QUEUE_BYTES: libc::c_int = 8 << 20;
-/// Bytes of the two hardware addresses, which precede a VLAN tag.
+/// Size of the destination and source MAC addresses, which precede a VLAN tag.
 const ADDRESSES_BYTES: usize = 12;
 const TAG_BYTES: usize = 4;
 
-/// An instruction of a packet filter (`struct sock_filter`), as `tcpdump -ddd` prints it.
+/// A classic BPF instruction (`struct sock_filter`), as printed by `tcpdump -ddd`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FilterStep {
-    /// Operation.
+    /// The opcode.
     pub code: u16,
-    /// Instructions to skip if the condition holds.
+    /// Number of instructions to skip if the condition is true.
     pub jt: u8,
-    /// Instructions to skip otherwise.
+    /// Number of instructions to skip if the condition is false.
     pub jf: u8,
-    /// Operand.
+    /// The operand.
     pub k: u32,
 }
 
-/// A received copy of a frame.
+/// A captured frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packet<'b> {
-    /// Index of the link.
+    /// The interface index.
     pub link: u32,
-    /// Whether it was sent by the link; otherwise it was received.
+    /// Whether the interface sent the frame rather than received it.
     pub is_outgoing: bool,
-    /// Time since 1970.
+    /// The capture time since the Unix epoch.
     pub at: Duration,
-    /// Its bytes with its VLAN tag, possibly cut off.
+    /// The frame including its VLAN tag, possibly truncated.
     pub bytes: &'b [u8],
-    /// Its length before it was cut off.
+    /// The length before truncation.
     pub length: usize,
 }
 
-/// A socket that receives copies of frames.
+/// An `AF_PACKET` socket for capturing frames.
 #[derive(Debug)]
 pub struct PacketSocket(OwnedFd);
 
-/// The kernel's notes about a frame (`struct tpacket_auxdata`).
+/// Per-frame metadata from the kernel (`struct tpacket_auxdata`).
 #[repr(C)]
 #[derive(Clone, Copy, Default)]
 struct Auxdata {
@@ -63,20 +63,20 @@ struct Auxdata {
     vlan_tpid: u16,
 }
 
-/// Status: the kernel removed a VLAN tag from the frame.
+/// `TP_STATUS_VLAN_VALID`: the kernel stripped a VLAN tag from the frame.
 const HAS_TAG: u32 = 1 << 4;
-/// Socket option that adds [`Auxdata`] to each frame, and its type as a control message (linux/if_packet.h).
+/// The socket option that enables [`Auxdata`], and the type of its control message (linux/if_packet.h).
 const PACKET_AUXDATA: libc::c_int = 8;
 
 impl PacketSocket {
-    /// Opens a socket for the link with this index, or for all with 0, in the calling thread's network namespace. Only frames that
-    /// pass the filter arrive.
+    /// Starts capturing the frames that match `filter` in the calling thread's network namespace. `link` is an
+    /// interface index, or 0 for all interfaces.
     ///
     /// # Errors
-    /// There is no such link, the filter is malformed, or the caller lacks CAP_NET_RAW.
+    /// Fails if the interface does not exist, the filter is invalid, or the caller lacks CAP_NET_RAW.
     pub fn open(link: u32, filter: &[FilterStep]) -> io::Result<Self> {
-        // Protocol 0: no frame arrives before the filter is attached.
-        // SAFETY: the call takes numbers only.
+        // Use protocol 0, so that no frame arrives before the filter is attached.
+        // SAFETY: the call takes only integers.
         let fd = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) };
         if fd < 0 {
             return Err(io::Error::last_os_error());
@@ -85,51 +85,51 @@ impl PacketSocket {
         let socket = Self(unsafe { OwnedFd::from_raw_fd(fd) });
         socket.set(libc::SOL_PACKET, PACKET_AUXDATA, &1_i32)?;
         socket.set(libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, &1_i32)?;
-        // Not permitted in user namespaces, where the default size applies.
+        // This is not permitted in a user namespace, where the default size applies.
         let _ = socket.set(libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &QUEUE_BYTES);
         if !filter.is_empty() {
             let step = |s: &FilterStep| libc::sock_filter { code: s.code, jt: s.jt, jf: s.jf, k: s.k };
             let mut steps: Vec<libc::sock_filter> = filter.iter().map(step).collect();
             let length = u16::try_from(steps.len()).map_err(|_| io::Error::from(Errno::INVAL))?;
-            // The kernel copies the steps during the call.
+            // The kernel copies the instructions during the call.
             let program = libc::sock_fprog { len: length, filter: steps.as_mut_ptr() };
             socket.set(libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)?;
         }
-        // SAFETY: a structure of numbers, for which zeros are valid.
+        // SAFETY: `sockaddr_ll` contains only integers, so all zeros is a valid value.
         let mut address: libc::sockaddr_ll = unsafe { mem::zeroed() };
         address.sll_family = libc::AF_PACKET as u16;
         address.sll_protocol = (libc::ETH_P_ALL as u16).to_be();
         address.sll_ifindex = link as i32;
         let length = size_of_val(&address) as libc::socklen_t;
-        // SAFETY: the address lives during the call, which reads as many bytes as it has.
+        // SAFETY: `address` outlives the call, and `length` is its size.
         let bound = unsafe { libc::bind(socket.0.as_raw_fd(), (&raw const address).cast(), length) };
         if bound < 0 { Err(io::Error::last_os_error()) } else { Ok(socket) }
     }
 
     fn set<T>(&self, level: libc::c_int, option: libc::c_int, value: &T) -> io::Result<()> {
         let length = size_of::<T>() as libc::socklen_t;
-        // SAFETY: the value lives during the call, which reads as many bytes as it has.
+        // SAFETY: `value` outlives the call, and `length` is its size.
         let set = unsafe {
             libc::setsockopt(self.0.as_raw_fd(), level, option, ptr::from_ref(value).cast(), length)
         };
         if set < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Waits for the next frame, and cuts off what does not fit into the buffer.
+    /// Blocks until the next frame arrives. A frame that does not fit in `buffer` is truncated.
     ///
     /// # Errors
-    /// The link is gone or down.
+    /// Fails if the interface is down or has been removed.
     ///
     /// # Panics
-    /// The buffer is smaller than an Ethernet header with a VLAN tag.
+    /// Panics if `buffer` is smaller than an Ethernet header with a VLAN tag.
     pub fn receive<'b>(&self, buffer: &'b mut [u8]) -> io::Result<Packet<'b>> {
-        assert!(buffer.len() > ADDRESSES_BYTES + TAG_BYTES, "a buffer of {} bytes", buffer.len());
-        // Leaves room for a VLAN tag that the kernel removed.
+        assert!(buffer.len() > ADDRESSES_BYTES + TAG_BYTES, "a buffer of {} bytes is too small for a frame", buffer.len());
+        // Reserve space to reinsert a VLAN tag that the kernel stripped.
         let room = &mut buffer[TAG_BYTES..];
         let mut into = libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() };
-        // `u64` for the alignment of control messages.
+        // Use `u64` to align the control messages.
         let mut control = [0_u64; 32];
-        // SAFETY: structures of numbers and pointers, for which zeros are valid.
+        // SAFETY: both structs contain only integers and pointers, so all zeros is a valid value.
         let (mut from, mut message): (libc::sockaddr_ll, libc::msghdr) =
             unsafe { (mem::zeroed(), mem::zeroed()) };
         message.msg_name = (&raw mut from).cast();
@@ -138,7 +138,7 @@ impl PacketSocket {
         message.msg_iovlen = 1;
         message.msg_control = control.as_mut_ptr().cast();
         message.msg_controllen = size_of_val(&control) as _;
-        // SAFETY: everything that the message points to lives during the call, and has the sizes that it names.
+        // SAFETY: every buffer that `message` points to outlives the call and has the stated size.
         let length = unsafe { libc::recvmsg(self.0.as_raw_fd(), &raw mut message, libc::MSG_TRUNC) };
         let Ok(length) = usize::try_from(length) else { return Err(io::Error::last_os_error()) };
         let (auxdata, at) = notes(&message);
@@ -169,11 +169,11 @@ impl AsFd for PacketSocket {
     }
 }
 
-/// Reads the control messages of a frame: its VLAN tag and its time.
+/// Reads the VLAN tag and the timestamp from a frame's control messages.
 fn notes(message: &libc::msghdr) -> (Auxdata, Duration) {
     let (mut auxdata, mut at) = (Auxdata::default(), Duration::ZERO);
-    // SAFETY: the kernel has filled the message, so each header is whole, and its data have the type of its option. They may be
-    // unaligned.
+    // SAFETY: the kernel filled in the message, so each header is complete and its data has the type that the header
+    // specifies. The data may be unaligned, so it is read with `read_unaligned`.
     unsafe {
         let mut header = libc::CMSG_FIRSTHDR(message);
         while let Some(note) = header.as_ref() {

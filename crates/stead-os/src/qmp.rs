@@ -1,10 +1,9 @@
-//! A client of QEMU's machine protocol (QMP), which qemu-storage-daemon speaks too.
+//! A client for the QEMU Machine Protocol (QMP), which qemu-storage-daemon also uses.
 //!
-//! Lines of JSON over a Unix socket: a greeting, `qmp_capabilities`, then commands, answers and events. Owns the
-//! protocol and the few commands that Stead uses; the reader interprets the events.
+//! QMP is line-delimited JSON over a Unix socket: a greeting, `qmp_capabilities`, and then commands, responses and
+//! events. Only the commands that Stead uses are defined here. Callers interpret the events.
 //!
-//! The crate `qapi` is not used: for the few commands here, its build script would generate Rust from all 25,000 lines
-//! of QEMU's schema.
+//! The `qapi` crate is not used because its build script generates code for all 25,000 lines of QEMU's schema.
 
 use crate::{PathError, socket};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -27,76 +26,68 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-/// Longest line read, in bytes: no answer to one of Stead's commands is longer.
+/// Maximum line length. Responses to Stead's commands are much shorter.
 const MAX_LINE_BYTES: usize = 1 << 20;
-/// How many events are kept for a slow or late reader; older ones are dropped.
+/// Maximum number of unread events. The oldest are dropped first.
 const MAX_EVENTS: usize = 256;
 
-/// A conversation with QEMU failed.
+/// An error from communicating with QEMU.
 #[derive(Debug, thiserror::Error)]
 pub enum QmpError {
-    /// The connection cannot be made.
     #[error(transparent)]
     Connect(#[from] PathError),
-    /// The peer does not speak the protocol, or did not answer in time.
-    #[error("QEMU sent no greeting: {0}")]
+    /// The peer is not a QMP server, or did not send its greeting in time.
+    #[error("did not receive a QMP greeting from QEMU: {0}")]
     Greeting(&'static str),
-    /// The connection ended before the answer.
-    #[error("the connection to QEMU ended before it answered {command}")]
+    #[error("the connection to QEMU closed before it responded to {command}")]
     Closed {
-        /// The command.
         command: &'static str,
     },
-    /// There was no answer in time. The command may still be carried out.
-    #[error("QEMU did not answer {command} within {} s", after.as_secs_f32())]
+    /// No response arrived in time. QEMU may still execute the command.
+    #[error("QEMU did not respond to {command} within {} s", after.as_secs_f32())]
     TimedOut {
-        /// The command.
         command: &'static str,
-        /// The time it had.
+        /// The timeout.
         after: Duration,
     },
-    /// QEMU refused the command.
-    #[error("QEMU refused {command}: {refusal}")]
+    /// QEMU returned an error.
+    #[error("QEMU rejected {command}: {refusal}")]
     Refused {
-        /// The command.
         command: &'static str,
-        /// QEMU's reason.
         refusal: Refusal,
     },
-    /// The answer does not have the command's type.
-    #[error("QEMU's answer to {command} cannot be parsed")]
+    /// The response does not have the expected type.
+    #[error("cannot parse QEMU's response to {command}")]
     Answer {
-        /// The command.
         command: &'static str,
-        /// The parser's error.
         #[source]
         source: serde_json::Error,
     },
 }
 
-/// QEMU's reason for refusing a command.
+/// The error object in a QMP response.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, thiserror::Error)]
 #[error("{desc} ({class})")]
 pub struct Refusal {
     /// `GenericError`, `CommandNotFound`, `DeviceNotActive`, `DeviceNotFound` or `KVMMissingCap`.
     pub class: String,
-    /// The reason, for people.
+    /// A human-readable description.
     pub desc: String,
 }
 
-/// A command and the type of its answer.
+/// A QMP command. It serializes to the command's `arguments` object.
 pub trait Command: Serialize {
-    /// Its name in the protocol. The command serialises to its arguments, an object.
+    /// The command's name in the protocol.
     const NAME: &'static str;
-    /// The type of its answer.
+    /// The type of the `return` value.
     type Answer: DeserializeOwned;
 }
 
-/// The empty answer of a command that returns nothing.
+/// The empty response of a command that returns nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct Done {}
 
-/// One row a command: its name in the protocol, and its answer.
+/// Implements [`Command`] from a table of command types, protocol names and response types.
 macro_rules! commands {
     ($($command:ident: $name:literal => $answer:ty,)+) => {
         $(impl Command for $command {
@@ -136,185 +127,176 @@ commands! {
     Capabilities: "qmp_capabilities" => Done,
 }
 
-/// Presses the power button.
+/// Presses the ACPI power button.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct SystemPowerdown {}
 
-/// Lets a stopped machine go on.
+/// Resumes a paused VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Cont {}
 
-/// Asks whether a machine runs.
+/// Queries the VM's run state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct QueryStatus {}
 
-/// Whether a machine runs.
+/// The response to `query-status`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Running {
-    /// `RunState` of QEMU's QAPI schema, e.g. `running`, and `postmigrate` when its state was written.
+    /// A `RunState` from QEMU's QAPI schema, such as `running`, or `postmigrate` after the state has been saved.
     pub status: String,
 }
 
-/// Stops a machine between two instructions.
+/// Pauses the VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Stop {}
 
-/// Ends QEMU.
+/// Makes QEMU exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Quit {}
 
-/// Turns abilities of migrations on or off.
+/// Enables or disables migration capabilities.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MigrateSetCapabilities {
-    /// Which.
     pub capabilities: Vec<MigrationCapability>,
 }
 
-/// One ability of migrations.
+/// A migration capability and its state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MigrationCapability {
-    /// Its name, e.g. `x-ignore-shared`: memory that is in a file stays there.
+    /// The capability's name. For example, `x-ignore-shared` leaves file-backed memory out of the stream.
     pub capability: &'static str,
-    /// Whether it is on.
+    /// Whether to enable it.
     pub state: bool,
 }
 
-/// Sets how migrations are done.
+/// Sets migration parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct MigrateSetParameters {
-    /// The most that passes, in bytes a second.
+    /// The bandwidth limit in bytes per second.
     pub max_bandwidth: u64,
 }
 
-/// Writes a machine's state to where the URI leads.
+/// Starts sending the VM's state to a URI.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Migrate {
-    /// `unix:PATH`, and others.
+    /// For example `unix:PATH`.
     pub uri: String,
 }
 
-/// Reads a machine's state, in a QEMU that was started with `-incoming defer`.
+/// Starts receiving a VM's state. QEMU must have been started with `-incoming defer`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MigrateIncoming {
-    /// `fd:NUMBER`, and others.
+    /// For example `fd:NUMBER`.
     pub uri: String,
 }
 
-/// Asks how far a migration is.
+/// Queries the progress of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct QueryMigrate {}
 
-/// How far a migration is.
+/// The response to `query-migrate`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct Migration {
-    /// `completed`, `failed`, `cancelled`, or a stage on the way; `None` before the first one.
+    /// `completed`, `failed`, `cancelled` or an intermediate state. `None` if no migration has started.
     pub status: Option<String>,
-    /// Why it failed.
+    /// The error message of a failed migration.
     pub error_desc: Option<String>,
 }
 
-/// Asks the guest to do with this much memory.
+/// Sets the balloon target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Balloon {
-    /// Bytes.
+    /// The guest's target memory size in bytes.
     pub value: u64,
 }
 
-/// Changes the size of a block device's image.
+/// Resizes a block device's image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct BlockResize {
-    /// Name of the block node.
     pub node_name: String,
-    /// Its new size in bytes.
+    /// The new size in bytes.
     pub size: u64,
 }
 
-/// Limits a block device that has no limits of its own making; 0 is none.
+/// Sets I/O rate limits on a block device that has no throttle node. 0 means unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct BlockSetIoThrottle {
-    /// Path of the device.
+    /// The device's QOM path.
     pub id: String,
-    /// Bytes a second.
+    /// Total bytes per second.
     pub bps: u64,
-    /// Those read.
+    /// Bytes read per second.
     pub bps_rd: u64,
-    /// Those written.
+    /// Bytes written per second.
     pub bps_wr: u64,
-    /// Operations a second.
+    /// Total operations per second.
     pub iops: u64,
-    /// Those that read.
+    /// Read operations per second.
     pub iops_rd: u64,
-    /// Those that write.
+    /// Write operations per second.
     pub iops_wr: u64,
 }
 
-/// Asks what block devices have moved.
+/// Queries the I/O statistics of all block devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct QueryBlockstats {}
 
-/// What one block device has moved since the machine started.
+/// The I/O statistics of one block device since the VM started.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct BlockUse {
-    /// The numbers.
     pub stats: BlockBytes,
 }
 
-/// Bytes that a block device has moved.
+/// The byte counters of a block device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct BlockBytes {
-    /// Read from it.
     pub rd_bytes: u64,
-    /// Written to it.
     pub wr_bytes: u64,
 }
 
-/// Asks for the character devices.
+/// Lists the character devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct QueryChardev {}
 
-/// A character device, as a socket of QEMU's is one.
+/// A character device, such as a socket that QEMU listens on.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Chardev {
-    /// Its id.
+    /// The device's ID.
     pub label: String,
 }
 
-/// Asks for a property of an object.
+/// Reads a property of a QOM object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct QomGet {
-    /// Path of the object.
+    /// The object's QOM path.
     pub path: &'static str,
-    /// Name of the property.
     pub property: &'static str,
 }
 
-/// Sets a property of an object.
+/// Sets a property of a QOM object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct QomSet {
-    /// Path of the object.
+    /// The object's QOM path.
     pub path: String,
-    /// Name of the property.
     pub property: &'static str,
-    /// Its value.
     pub value: Value,
 }
 
-/// Makes an object, which this describes as `-object` does.
+/// Creates a QOM object. Takes the same properties as `-object`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct ObjectAdd(pub Value);
 
-/// Removes an object.
+/// Removes a QOM object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ObjectDel {
-    /// Its name.
     pub id: String,
 }
 
-/// Makes a block node, which this describes as `-blockdev` does.
+/// Creates a block node. Takes the same properties as `-blockdev`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct BlockdevAdd(pub Value);
@@ -323,75 +305,69 @@ pub struct BlockdevAdd(pub Value);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct BlockdevDel {
-    /// Its name.
     pub node_name: String,
 }
 
-/// Makes the host's end of an interface.
+/// Creates a network backend, the host side of a NIC.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct NetdevAdd(pub Value);
 
-/// Removes the host's end of an interface.
+/// Removes a network backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct NetdevDel {
-    /// Its name.
     pub id: String,
 }
 
-/// Plugs a device in, which this describes as `-device` does.
+/// Hotplugs a device. Takes the same properties as `-device`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct DeviceAdd(pub Value);
 
-/// Asks the guest to let go of a device. The event `DEVICE_DELETED` tells when it has.
+/// Requests hot-unplug of a device. QEMU emits `DEVICE_DELETED` once the guest has released it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct DeviceDel {
-    /// Its name.
     pub id: String,
 }
 
-/// Writes what the graphics card shows to a file.
+/// Saves a screenshot to a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Screendump {
-    /// Where to.
     pub filename: String,
-    /// `png` or `ppm`; QEMU 7.1 and newer.
+    /// `png` or `ppm`. Requires QEMU 7.1 or later.
     pub format: &'static str,
 }
 
-/// Ends the negotiation; QEMU accepts no other command before it.
+/// Completes capability negotiation. QEMU accepts no other command before this one.
 #[derive(Debug, Serialize)]
 struct Capabilities {}
 
-/// Something that happened in QEMU.
+/// An asynchronous event from QEMU.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// `SHUTDOWN`, `GUEST_PANICKED`, ...
+    /// For example `SHUTDOWN` or `GUEST_PANICKED`.
     pub name: String,
-    /// Its data: an object, or null.
+    /// The event's data: an object or null.
     pub data: Value,
 }
 
-/// A line from QEMU.
+/// A parsed line from QEMU.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
     /// The first line of a connection.
     Greeting,
-    /// An answer to the command of this id.
+    /// The response to a command.
     Answer {
-        /// The command's id; `None` when QEMU could not read it.
+        /// The command's ID, or `None` if QEMU could not parse the command.
         id: Option<u64>,
-        /// The answer, or the refusal.
         result: Result<Value, Refusal>,
     },
-    /// An event.
     Event(Event),
-    /// Something unknown, which is ignored as the protocol demands.
+    /// An unrecognized line, which the protocol requires clients to ignore.
     Unknown,
 }
 
-/// Parses a line.
+/// Parses one line from QEMU.
 pub fn parse(line: &[u8]) -> Message {
     #[derive(Deserialize)]
     struct Line {
@@ -405,7 +381,7 @@ pub fn parse(line: &[u8]) -> Message {
         answer: Option<Value>,
         error: Option<Refusal>,
     }
-    /// `null` is a value here.
+    /// Distinguishes `"return": null` from a missing key.
     fn present<'de, D: serde::Deserializer<'de>>(d: D) -> Result<Option<Value>, D::Error> {
         Value::deserialize(d).map(Some)
     }
@@ -420,7 +396,7 @@ pub fn parse(line: &[u8]) -> Message {
     }
 }
 
-/// A connection to one QEMU. A task of the runtime reads it until QEMU closes it or this is dropped.
+/// A QMP connection. A background task reads from it until QEMU closes it or this value is dropped.
 #[derive(Debug)]
 pub struct Qmp {
     writer: tokio::sync::Mutex<OwnedWriteHalf>,
@@ -431,13 +407,13 @@ pub struct Qmp {
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// An event came, or the connection ended.
+    /// Notified when an event arrives or the connection closes.
     changed: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Commands that wait for their answer, by id; emptied when the connection ends.
+    /// Commands awaiting a response, by ID. Cleared when the connection closes.
     waiting: HashMap<u64, oneshot::Sender<Result<Value, Refusal>>>,
     next_id: u64,
     events: VecDeque<Event>,
@@ -457,10 +433,10 @@ impl Drop for Qmp {
 }
 
 impl Qmp {
-    /// Connects to the socket once it exists and negotiates, all within `patience`.
+    /// Waits for the socket to appear, connects and negotiates capabilities, all within `time_limit`.
     ///
     /// # Errors
-    /// The socket's directory does not exist, nothing listens in time, or the listener is not QEMU.
+    /// Fails if the socket's directory does not exist, nothing listens in time, or the peer is not QEMU.
     pub async fn connect(socket: &Path, patience: Duration) -> Result<Self, QmpError> {
         let deadline = Instant::now() + patience;
         let stream = socket::connect(socket, deadline).await.map_err(PathError::new("connect to", socket))?;
@@ -468,7 +444,7 @@ impl Qmp {
         let mut lines = BufReader::new(reading);
         match timeout_at(deadline, greeting(&mut lines)).await {
             Ok(greeted) => greeted?,
-            Err(_) => return Err(QmpError::Greeting("the time limit passed")),
+            Err(_) => return Err(QmpError::Greeting("timed out")),
         }
         let shared = Arc::new(Shared::default());
         let reader = tokio::spawn(read(lines, Arc::clone(&shared))).abort_handle();
@@ -477,10 +453,7 @@ impl Qmp {
         Ok(qmp)
     }
 
-    /// Sends a command and waits at most `patience` for its answer. Several may be in progress at once.
-    ///
-    /// # Errors
-    /// [`QmpError`].
+    /// Sends a command and waits up to `time_limit` for the response. Commands may be executed concurrently.
     pub async fn execute<C: Command>(&self, command: &C, patience: Duration) -> Result<C::Answer, QmpError> {
         let answer = match timeout(patience, self.ask(command)).await {
             Ok(answer) => answer?,
@@ -502,7 +475,7 @@ impl Qmp {
             state.waiting.insert(id, sender);
             (id, answer)
         };
-        // Also when the caller drops this future.
+        // Unregister the command even if the caller drops this future.
         let _forget = Forget { shared: &self.shared, id };
         let mut line = json!({ "execute": C::NAME, "arguments": command, "id": id }).to_string();
         line.push('\n');
@@ -514,7 +487,7 @@ impl Qmp {
         }
     }
 
-    /// The oldest event not taken yet; `None` once the connection has ended and all events are taken. Cancel-safe.
+    /// Returns the next event, or `None` once the connection has closed and all events have been read. Cancel-safe.
     pub async fn event(&self) -> Option<Event> {
         loop {
             let changed = self.shared.changed.notified();
@@ -532,7 +505,7 @@ impl Qmp {
     }
 }
 
-/// Removes a command from the waiting ones when dropped.
+/// Removes a command from the pending map on drop.
 struct Forget<'s> {
     shared: &'s Shared,
     id: u64,
@@ -548,8 +521,8 @@ async fn greeting(lines: &mut BufReader<OwnedReadHalf>) -> Result<(), QmpError> 
     let mut line = Vec::new();
     match read_line(lines, &mut line).await {
         Ok(true) if parse(&line) == Message::Greeting => Ok(()),
-        Ok(true) => Err(QmpError::Greeting("the first line is something else")),
-        Ok(false) | Err(_) => Err(QmpError::Greeting("the connection ended")),
+        Ok(true) => Err(QmpError::Greeting("unexpected first line")),
+        Ok(false) | Err(_) => Err(QmpError::Greeting("the connection closed")),
     }
 }
 
@@ -574,7 +547,7 @@ async fn read(mut lines: BufReader<OwnedReadHalf>, shared: Arc<Shared>) {
             Message::Answer { id: None, .. } | Message::Greeting | Message::Unknown => {}
         }
     }
-    // The writing half is still open: QEMU must not wait for a client that no longer reads.
+    // The write half is still open. Shut it down, so that QEMU does not block on a client that has stopped reading.
     let stream: &UnixStream = lines.get_ref().as_ref();
     let _ = rustix::net::shutdown(stream, rustix::net::Shutdown::Both);
     let mut state = shared.lock();
@@ -584,7 +557,7 @@ async fn read(mut lines: BufReader<OwnedReadHalf>, shared: Arc<Shared>) {
     shared.changed.notify_waiters();
 }
 
-/// Reads a line without its terminator; `false` at the end of the connection. A line that is too long is an error.
+/// Reads a line without its terminator. Returns `false` at EOF, and an error if the line is too long.
 async fn read_line(from: &mut (impl AsyncBufRead + Unpin), line: &mut Vec<u8>) -> io::Result<bool> {
     line.clear();
     loop {
@@ -644,7 +617,7 @@ mod tests {
         fn any_line_is_answered(line: Vec<u8>) { let _ = parse(&line); }
     }
 
-    /// A QEMU whose answers the test writes.
+    /// A fake QEMU that the test scripts.
     struct Peer {
         lines: BufReader<OwnedReadHalf>,
         writer: OwnedWriteHalf,
@@ -656,28 +629,28 @@ mod tests {
         }
         async fn hears(&mut self) -> Value {
             let mut line = Vec::new();
-            assert!(read_line(&mut self.lines, &mut line).await.unwrap(), "the client is gone");
+            assert!(read_line(&mut self.lines, &mut line).await.unwrap(), "the client disconnected");
             serde_json::from_slice(&line).unwrap()
         }
     }
 
-    /// A client and its peer, after the negotiation.
+    /// Returns a client and a fake QEMU that have completed negotiation.
     async fn pair() -> (Qmp, Peer, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();
-        // Longer than a socket's address may be.
+        // Use a path that is too long for `sockaddr_un`.
         let deep = dir.path().join("d".repeat(120));
         std::fs::create_dir(&deep).unwrap();
         let short = dir.path().join("link");
         std::os::unix::fs::symlink(&deep, &short).unwrap();
         let (socket, bound) = (deep.join("qmp"), short.join("qmp"));
         let connecting = tokio::spawn(async move { Qmp::connect(&socket, PATIENCE).await });
-        // The client starts first, as it does when QEMU has just been started.
+        // Let the client try first, as it does when QEMU has only just started.
         tokio::task::yield_now().await;
         let listener = UnixListener::bind(bound).unwrap();
         let (stream, _) = listener.accept().await.unwrap();
         let (reading, writer) = stream.into_split();
         let mut peer = Peer { lines: BufReader::new(reading), writer };
-        // In two pieces, as a socket may deliver it.
+        // Split the greeting, as a socket may.
         let (first, second) = GREETING.split_at(11);
         peer.says(first).await;
         tokio::task::yield_now().await;
@@ -705,16 +678,16 @@ mod tests {
         assert_eq!(pressed.unwrap(), Done {});
         assert_eq!(
             refused.unwrap_err().to_string(),
-            "QEMU refused block_resize: there is no disk (DeviceNotFound)"
+            "QEMU rejected block_resize: there is no disk (DeviceNotFound)"
         );
         assert_eq!(qmp.event().await.unwrap().name, "POWERDOWN");
         peer.says("{\"event\": \"SHUTDOWN\", \"data\": {\"reason\": \"guest-shutdown\"}}\n").await;
         drop(peer);
-        // Events from before the end are still there; then there are no more.
+        // Queued events can still be read after the connection has closed.
         assert_eq!(qmp.event().await.unwrap().data["reason"], "guest-shutdown");
         assert_eq!(qmp.event().await, None);
         let error = qmp.execute(&SystemPowerdown {}, PATIENCE).await.unwrap_err();
-        assert_eq!(error.to_string(), "the connection to QEMU ended before it answered system_powerdown");
+        assert_eq!(error.to_string(), "the connection to QEMU closed before it responded to system_powerdown");
     }
 
     #[tokio::test(flavor = "current_thread")]
@@ -743,7 +716,7 @@ mod tests {
         for n in 0..MAX_EVENTS + 10 {
             peer.says(&format!("{{\"event\": \"E{n}\"}}\n")).await;
         }
-        // The answer follows the events, so they have been read by then.
+        // The response follows the events, so they have all been read when it arrives.
         let (done, ()) = tokio::join!(qmp.execute(&SystemPowerdown {}, PATIENCE), async {
             let id = peer.hears().await["id"].clone();
             peer.says(&format!("{}\n", json!({"return": {}, "id": id}))).await;
@@ -767,17 +740,17 @@ mod tests {
             format!("cannot connect to {}: No such file or directory (os error 2)", socket.display());
         assert_eq!(crate::chain(&error), expected);
         for (says, why) in
-            [("HTTP/1.1 400\n", "the first line is something else"), ("{\"QMP\"", "the connection ended")]
+            [("HTTP/1.1 400\n", "unexpected first line"), ("{\"QMP\"", "the connection closed")]
         {
             let listener = UnixListener::bind(&socket).unwrap();
             let (answer, ()) = tokio::join!(Qmp::connect(&socket, PATIENCE), async {
                 listener.accept().await.unwrap().0.write_all(says.as_bytes()).await.unwrap();
             });
-            assert_eq!(answer.unwrap_err().to_string(), format!("QEMU sent no greeting: {why}"));
+            assert_eq!(answer.unwrap_err().to_string(), format!("did not receive a QMP greeting from QEMU: {why}"));
             std::fs::remove_file(&socket).unwrap();
         }
         let _silent = UnixListener::bind(&socket).unwrap();
         let error = Qmp::connect(&socket, Duration::from_millis(20)).await.unwrap_err();
-        assert_eq!(error.to_string(), "QEMU sent no greeting: the time limit passed");
+        assert_eq!(error.to_string(), "did not receive a QMP greeting from QEMU: timed out");
     }
 }

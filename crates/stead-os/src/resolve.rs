@@ -1,11 +1,11 @@
-//! Paths that can be compared.
+//! Path normalization for comparing paths that may not exist yet.
 
 use std::{
     fs,
     path::{Path, PathBuf},
 };
 
-/// A path without symbolic links, as far as it exists.
+/// Makes a path absolute and resolves the symlinks in its longest existing prefix.
 pub fn resolved(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let resolve = |there: &Path| Some(fs::canonicalize(there).ok()?.join(path.strip_prefix(there).ok()?));

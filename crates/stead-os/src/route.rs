@@ -26,21 +26,19 @@ const RTMSG: usize = 12;
 /// Return the matching table entry instead of a host route (linux/rtnetlink.h).
 const RTM_F_FIB_MATCH: u32 = 0x2000;
 
-/// Why no connection is attempted.
+/// The reason why a connection was not attempted.
 #[derive(Debug, thiserror::Error)]
 pub enum RouteError {
     /// Only a default route matches.
     #[error("no connection to {0} was attempted: it is not on-link, and only the default route matches it")]
     DefaultRoute(IpAddr),
     /// No route matches, or the matching route rejects packets.
-    #[error("there is no route to {0}")]
+    #[error("no route to {0}")]
     NoRoute(IpAddr),
     /// The kernel could not be queried.
     #[error("cannot look up the route to {address}")]
     Lookup {
-        /// The destination.
         address: IpAddr,
-        /// The netlink error.
         #[source]
         source: io::Error,
     },
@@ -50,12 +48,12 @@ pub enum RouteError {
 }
 
 impl RouteError {
-    /// How a user can permit the connection from the host's own network namespace.
+    /// Returns a hint on how to allow the connection from the host's network namespace.
     pub fn remedy(&self) -> Option<String> {
         match self {
             Self::DefaultRoute(address) => Some(format!(
-                "give this host an address in that network or a specific route to it; if the default route does lead there, \
-                 set {ROUTED_NETWORKS}={}",
+                "give this host an address in that network or a specific route to it; if the default route \
+                 does reach it, set {ROUTED_NETWORKS}={}",
                 subnet(*address)
             )),
             Self::NoRoute(_) => Some("give this host an address in that network or a route to it".to_owned()),
@@ -63,7 +61,7 @@ impl RouteError {
         }
     }
 
-    /// Converts it for a dialler, whose error has no separate hint: the remedy becomes part of the message.
+    /// Converts this into an [`io::Error`] with the hint appended, for callers that cannot report a separate hint.
     pub fn with_remedy(self) -> io::Error {
         match self.remedy() {
             Some(remedy) => io::Error::new(io::ErrorKind::NetworkUnreachable, format!("{self}; {remedy}")),
@@ -78,15 +76,12 @@ impl From<RouteError> for io::Error {
     }
 }
 
-/// The /24 or /64 that contains an address.
+/// Returns the /24 or /64 that contains an address.
 pub fn subnet(address: IpAddr) -> IpNet {
     IpNet::new_assert(address, if address.is_ipv4() { 24 } else { 64 }).trunc()
 }
 
-/// The prefixes in [`ROUTED_NETWORKS`], separated by commas or spaces.
-///
-/// # Errors
-/// [`RouteError::Setting`].
+/// Parses the [`ROUTED_NETWORKS`] variable, whose entries are separated by commas or spaces.
 pub fn routed_networks() -> Result<Vec<IpNet>, RouteError> {
     parse_networks(&std::env::var_os(ROUTED_NETWORKS).unwrap_or_default().to_string_lossy())
 }
@@ -100,9 +95,6 @@ fn parse_networks(text: &str) -> Result<Vec<IpNet>, RouteError> {
 }
 
 /// Checks a destination against the routing table of the calling thread's network namespace. See [`Routes::check`].
-///
-/// # Errors
-/// [`RouteError`].
 pub fn check(address: IpAddr, routed: &[IpNet]) -> Result<(), RouteError> {
     if address.to_canonical().is_loopback() {
         return Ok(());
@@ -115,20 +107,14 @@ pub fn check(address: IpAddr, routed: &[IpNet]) -> Result<(), RouteError> {
 pub struct Routes(Mutex<OwnedFd>);
 
 impl Routes {
-    /// Opens the table of the calling thread's network namespace. Needs no privileges.
-    ///
-    /// # Errors
-    /// The netlink socket cannot be created.
+    /// Opens the routing table of the calling thread's network namespace. Needs no privileges.
     pub fn open() -> io::Result<Self> {
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
         Ok(Self(Mutex::new(socket)))
     }
 
-    /// Permits a destination that is local, on-link or matched by a specific route. The default route is accepted only for
-    /// destinations in `routed`.
-    ///
-    /// # Errors
-    /// [`RouteError`].
+    /// Allows a destination that is local, on-link or matched by a specific route. The default route is accepted only
+    /// for destinations in `routed`.
     pub fn check(&self, address: IpAddr, routed: &[IpNet]) -> Result<(), RouteError> {
         let address = address.to_canonical();
         match self.prefix_len(address).map_err(|source| RouteError::Lookup { address, source })? {
@@ -139,7 +125,7 @@ impl Routes {
         }
     }
 
-    /// The prefix length of the route that the kernel would use.
+    /// Returns the prefix length of the route that the kernel would use, or `None` if there is no usable route.
     fn prefix_len(&self, address: IpAddr) -> io::Result<Option<u8>> {
         let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         send(&*socket, &request(address), SendFlags::empty())?;
@@ -163,7 +149,7 @@ impl Routes {
     }
 }
 
-/// An `RTM_GETROUTE` message with one attribute, the destination.
+/// Builds an `RTM_GETROUTE` request for a destination.
 fn request(address: IpAddr) -> Vec<u8> {
     let (family, octets) = match address {
         IpAddr::V4(address) => (libc::AF_INET, address.octets().to_vec()),
@@ -239,7 +225,7 @@ mod tests {
         for address in ["10.9.0.2", "192.168.0.2", "fd09::2", "::ffff:10.9.0.2"] {
             let refused = check(address, "10.8.0.0/24").unwrap_err();
             assert!(matches!(refused, RouteError::DefaultRoute(_)), "{address}: {refused}");
-            // The setting that the remedy names permits the address.
+            // Following the hint must allow the address.
             let remedy = refused.remedy().unwrap();
             let routed = parse_networks(remedy.rsplit_once('=').unwrap().1).unwrap();
             routes.check(address.parse().unwrap(), &routed).unwrap();

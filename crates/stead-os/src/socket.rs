@@ -1,4 +1,4 @@
-//! Unix sockets of programs that have just been started.
+//! Connects to the Unix socket of a program that has only just started.
 
 use rustix::fs::{Mode, OFlags};
 use std::{io, os::fd::AsRawFd, path::Path, time::Duration};
@@ -7,17 +7,17 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Pause between attempts: programs make their sockets within milliseconds of their start.
+/// Delay between attempts. Programs create their sockets within milliseconds of starting.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Connects, and tries again until then. The path may be longer than the 107 bytes of a socket's address.
+/// Connects to a Unix socket, retrying until `deadline`. The path may exceed the 107-byte limit of `sockaddr_un`.
 ///
 /// # Errors
-/// What the last attempt met.
+/// Returns the error from the last attempt.
 pub async fn connect(socket: &Path, deadline: Instant) -> io::Result<UnixStream> {
     let name = socket.file_name().ok_or(io::ErrorKind::InvalidInput)?;
     let dir = socket.parent().filter(|d| !d.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    // Through the directory's descriptor it is always short enough.
+    // Going through /proc/self/fd keeps the path short.
     let dir = rustix::fs::open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let path = Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name);
     loop {

@@ -1,9 +1,10 @@
-//! A kernel out of Debian's source package: what is asked for ([`KernelRequest`]) becomes everything that its bytes depend on
-//! ([`Job`]), then a plan, then a kernel in the store.
+//! Builds a kernel from Debian's signed source package.
 //!
-//! The configuration is what the parts name and what that needs; everything else is off ([`super::configure`]). The source is
-//! Debian's, signed like every package, and lies below `kernels` in the store until [`Store::gc`]. So does the work of a build that
-//! was cut short: the next one goes on with it.
+//! A [`KernelRequest`] is resolved into a [`Job`], which holds every input that affects the output. Only the options in
+//! the config fragments and their dependencies are enabled; see [`super::configure`].
+//!
+//! The unpacked source stays under `kernels/` in the store until [`Store::gc`] runs. So does the build directory of an
+//! interrupted build, which the next build resumes.
 
 use super::{
     KernelParts,
@@ -34,26 +35,27 @@ use std::{
 use stead_model::{Artifact, Digest, recipe::Debian};
 use stead_os::{Program, command::find};
 
-/// What every kernel of ours has.
+/// The config fragment that every Stead kernel starts from.
 pub const MINIMAL: &str = include_str!("../../../../kernels/minimal.config");
-/// What engines need besides.
+/// The additional options that the engines need.
 pub const FULL: &str = include_str!("../../../../kernels/full.config");
 
-/// Debian's metapackage of the newest source in a suite; the real ones have a version behind it.
+/// Debian's metapackage for the newest kernel source in a suite. The real packages have a version suffix.
 const PACKAGE: &str = "linux-source";
-/// Room for the source and a build's work, bytes: 1.7 and 0.7 GB.
+/// Disk space for the source tree (1.7 GB) and one build directory (0.7 GB), in bytes.
 const SPACE_NEEDED: u64 = 3 << 30;
-/// Whose kernel it says it is, and since when; by default a kernel names its build's machine and moment.
+/// Fixed build metadata, for reproducibility. By default a kernel records the build host, user and time.
 const STAMPS: [(&str, &str); 5] = [
     ("KBUILD_BUILD_HOST", "stead"),
     ("KBUILD_BUILD_TIMESTAMP", "Wed Jan  1 00:00:00 UTC 2025"),
     ("KBUILD_BUILD_USER", "stead"),
     ("KBUILD_BUILD_VERSION", "1"),
-    // Set, even to nothing, it keeps the state of a repository around the source out of the release.
+    // Setting this, even to an empty string, stops kbuild from adding the state of an enclosing git repository to the
+    // release.
     ("LOCALVERSION", ""),
 ];
 
-/// Programs that a kernel's build runs.
+/// Tools that a kernel build requires.
 const TOOLS: [Tool; 9] = [
     tools::MAKE,
     tools::GCC,
@@ -65,52 +67,53 @@ const TOOLS: [Tool; 9] = [
     Tool { name: "zstd", package: "zstd" },
     TAR,
 ];
-/// A header that it includes, and its package.
+/// A header that the build requires, and the package that provides it.
 const HEADER: (&str, &str) = ("/usr/include/gelf.h", "libelf-dev");
-/// A header that the kernel's menu includes, and its package.
+/// A header that menuconfig requires, and the package that provides it.
 const MENU_HEADER: (&str, &str) = ("/usr/include/ncurses.h", "libncurses-dev");
 
-/// A kernel that somebody asks for.
+/// A request to build a kernel.
 #[derive(Debug, Clone, PartialEq)]
 pub struct KernelRequest {
-    /// Parts of its configuration, later ones over earlier ones: `minimal`, `full`, or files. `minimal` is always below them.
+    /// Config fragments: `minimal`, `full` or file paths. Later ones override earlier ones, and `minimal` is always
+    /// applied first.
     pub parts: Vec<String>,
-    /// The folder that files are relative to.
+    /// The directory that fragment paths are relative to.
     pub dir: PathBuf,
-    /// Where the source comes from: suite, mirror, snapshot, components.
+    /// The Debian archive that provides the source.
     pub debian: Debian,
-    /// Ask the mirror for a newer source.
+    /// Whether to check the mirror for a newer source package.
     pub refresh: bool,
-    /// Number of compilers at a time; one a processor when absent.
+    /// Number of parallel compiler processes. Defaults to the number of CPUs.
     pub jobs: Option<usize>,
 }
 
-/// Everything that a kernel's bytes depend on but the version of the source, which the suite has.
+/// All inputs of a kernel build except the source version, which the Debian suite determines.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Job {
-    /// As the parts were named.
+    /// The fragment names, for display.
     pub named: String,
     pub wanted: Config,
     debian: Debian,
-    /// Versions of compiler and linker.
+    /// Versions of the compiler and the linker.
     toolchain: String,
     ccache: bool,
     jobs: usize,
 }
 
-/// Debian's source package, opened.
+/// The cached result of downloading and extracting Debian's source package.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct SourceParts {
     package: String,
     version: String,
-    /// The tar in it.
+    /// The source tarball inside the package.
     archive: Artifact,
 }
 
-/// Reads the parts of a configuration over each other, beginning with [`MINIMAL`].
+/// Merges config fragments in order, on top of [`MINIMAL`].
 ///
 /// # Errors
-/// A file is missing, or no configuration.
+/// Fails if a fragment is missing or invalid, or if it enables `CONFIG_MODULES`.
 pub fn wanted(parts: &[String], dir: &Path) -> Result<Config> {
     let bad = |part: &str, e: &dyn std::fmt::Display| ImageError::input(part, e.to_string());
     let mut wanted = Config::parse(MINIMAL).map_err(|e| bad("minimal", &e))?;
@@ -121,7 +124,7 @@ pub fn wanted(parts: &[String], dir: &Path) -> Result<Config> {
             path => {
                 let path = dir.join(path);
                 if !path.is_file() {
-                    return Err(ImageError::input(part, "is neither \"minimal\" nor \"full\" nor a file"));
+                    return Err(ImageError::input(part, "expected \"minimal\", \"full\" or the path of a config fragment"));
                 }
                 let bytes =
                     stead_files::input::read(&path, super::MAX_FILE_BYTES).map_err(|e| bad(part, &e))?;
@@ -131,18 +134,18 @@ pub fn wanted(parts: &[String], dir: &Path) -> Result<Config> {
         wanted.merge(more);
     }
     if *wanted.get("MODULES") != super::config::Setting::No {
-        let why = "Stead builds kernels without modules: leave it out, and what is set to m is built in";
+        let why = "Stead builds kernels without modules; remove this option (options set to m are built in)";
         return Err(ImageError::input("CONFIG_MODULES", why));
     }
     Ok(wanted)
 }
 
 impl Job {
-    /// Looks at the parts and at this host's tools.
+    /// Reads the fragments and checks that the host has the required tools.
     pub fn observe(request: &KernelRequest) -> Result<Self> {
         let wanted = wanted(&request.parts, &request.dir)?;
         if architecture() != "amd64" {
-            return Err(ImageError::input("kernel", "Stead builds kernels only for amd64, on amd64"));
+            return Err(ImageError::input("kernel", "kernel builds are supported only on amd64 hosts, for amd64"));
         }
         let mut missing: Vec<Tool> = TOOLS.into_iter().filter(|tool| find(tool.name).is_none()).collect();
         if !Path::new(HEADER.0).exists() {
@@ -176,7 +179,8 @@ impl Job {
         key.digest()
     }
 
-    /// What its result is remembered by, like that of a kernel package: by the suite, not by what is new in it.
+    /// Returns the cache key. As for kernel packages, it depends on the suite and not on the suite's current source
+    /// version.
     pub fn key(&self) -> Digest {
         self.key_with(self.source_key().as_str())
     }
@@ -187,7 +191,7 @@ impl Job {
         key.digest()
     }
 
-    /// What would be done.
+    /// Returns the build steps without running them.
     fn plan(&self, store: &Store, refresh: bool) -> Vec<PlanStep> {
         let source: Option<SourceParts> = store.cached(&self.source_key()).filter(|_| !refresh);
         let made = store.cached::<KernelParts>(&self.key()).filter(|_| !refresh);
@@ -204,8 +208,8 @@ impl Job {
             step(
                 "source",
                 match &source {
-                    Some(source) => format!("take {} {}", source.package, source.version),
-                    None => format!("download {PACKAGE} of Debian {}", self.debian.suite),
+                    Some(source) => format!("use {} {}", source.package, source.version),
+                    None => format!("download {PACKAGE} from Debian {}", self.debian.suite),
                 },
                 self.source_key(),
                 source.is_some() || made.is_some(),
@@ -213,14 +217,14 @@ impl Job {
             ),
             step(
                 "configure",
-                format!("{} options of {}, and what they need", self.wanted.settings().count(), self.named),
+                format!("set {} options from {} and resolve their dependencies", self.wanted.settings().count(), self.named),
                 self.key(),
                 made.is_some(),
                 configure::resolve(work, out).argv(),
             ),
             step(
                 "compile",
-                format!("compile with {} at a time", self.jobs),
+                format!("compile with {} parallel jobs", self.jobs),
                 self.key(),
                 made.is_some(),
                 self.compile(work, out, Path::new("CACHE")).argv(),
@@ -229,7 +233,7 @@ impl Job {
     }
 
     fn source(&self, steps: &Steps<'_>) -> Result<SourceParts> {
-        let what = format!("{PACKAGE} of Debian {}", self.debian.suite);
+        let what = format!("{PACKAGE} from Debian {}", self.debian.suite);
         let blobs = |source: &SourceParts| vec![source.archive.digest.clone()];
         steps.step("source", &what, &self.source_key(), steps.refresh, blobs, |scratch| {
             steps.note("source", "querying the archive");
@@ -242,16 +246,16 @@ impl Job {
         })
     }
 
-    /// The kernel, from the cache or made now.
+    /// Builds the kernel, or returns it from the cache.
     pub fn make(&self, steps: &Steps<'_>) -> Result<KernelParts> {
         let source = self.source(steps)?;
         let key = self.key_with(source.archive.digest.as_str());
         let what = format!("{}, Linux {}", self.named, source.version);
         steps.step("compile", &what, &key, false, KernelParts::blobs, |scratch| {
             let tree = unpacked(steps, &source.archive)?;
-            // Kept when this is cut short: make goes on where it was.
+            // This directory survives an interrupted build, so that make can resume.
             let out = steps.store.kernels()?.join(key.hex());
-            fs::create_dir_all(&out).at("make", &out)?;
+            fs::create_dir_all(&out).at("create", &out)?;
             steps.note("compile", "configuring");
             Bench::new(&tree, &out).resolve(&self.wanted)?;
             let compile = self.compile(&tree, &out, &steps.store.kernels()?.join("ccache"));
@@ -279,16 +283,16 @@ impl Job {
     }
 }
 
-/// make for a kernel's tree, with its work in another folder, and nothing of the caller's environment.
+/// Returns a make command for an out-of-tree kernel build. It does not inherit the caller's environment.
 pub(super) fn make(tree: &Path, out: &Path) -> Program {
     let make = Program::new(tools::MAKE.name).package(tools::MAKE.package).arg("--no-print-directory");
     let make = make.arg("-C").arg(tree).arg(format!("O={}", out.display())).arg("ARCH=x86");
-    // Its first run compiles the tools that configure, beside whatever else this host does.
+    // Allow extra time, because the first run compiles the Kconfig tools and the host may be busy.
     let make = make.timeout(tools::PATIENCE);
     STAMPS.into_iter().fold(make, |make, (name, value)| make.env(name, value))
 }
 
-/// Runs a program that takes long. `each` gets the lines of its standard output.
+/// Runs a long-running command and calls `each` for every line of its stdout.
 fn run(steps: &Steps<'_>, program: &Program, mut each: impl FnMut(&str)) -> Result<()> {
     let read = |stdout| {
         BufReader::new(stdout).lines().map_while(io::Result::ok).for_each(|line| each(&line));
@@ -298,7 +302,7 @@ fn run(steps: &Steps<'_>, program: &Program, mut each: impl FnMut(&str)) -> Resu
     tools::check(program, status, &said)
 }
 
-/// Takes the source's tar out of its package.
+/// Extracts the source tarball from the .deb file.
 fn open(deb: &Path, name: &str, scratch: &Scratch) -> Result<PathBuf> {
     let unpack = DPKG_DEB.program().arg("--fsys-tarfile").arg(deb);
     let mut child = tools::spawn(&unpack, Stdio::null(), Stdio::piped(), Stdio::null())?;
@@ -317,12 +321,12 @@ fn open(deb: &Path, name: &str, scratch: &Scratch) -> Result<PathBuf> {
     walked.map_err(|source| ImageError::Archive { archive: name.to_owned(), source })?;
     tools::check(&unpack, status, b"")?;
     if !found {
-        return Err(ImageError::Damaged { what: format!("package {name} has no source of a kernel") });
+        return Err(ImageError::Damaged { what: format!("package {name} does not contain a kernel source tarball") });
     }
     Ok(target)
 }
 
-/// The source's tree, unpacked once for all builds.
+/// Returns the source tree, unpacking it on first use. All builds share the tree.
 fn unpacked(steps: &Steps<'_>, archive: &Artifact) -> Result<PathBuf> {
     let store = steps.store;
     let name = format!("source-{}", archive.digest.hex());
@@ -337,15 +341,16 @@ fn unpacked(steps: &Steps<'_>, archive: &Artifact) -> Result<PathBuf> {
     if part.exists() {
         fs::remove_dir_all(&part).at("remove", &part)?;
     }
-    fs::create_dir(&part).at("make", &part)?;
+    fs::create_dir(&part).at("create", &part)?;
     let tar = TAR.program().args(["--extract", "--xz", "--no-same-owner", "--strip-components=1", "--file"]);
     let tar = tar.arg(store.blob(&archive.digest)).arg("--directory").arg(&part);
     run(steps, &tar, |_| ())?;
-    fs::rename(&part, &tree).at("put into the store", &tree)?;
+    fs::rename(&part, &tree).at("rename the unpacked source to", &tree)?;
     Ok(tree)
 }
 
-/// Takes what a finished build left into the store. There are no modules, but a list of what is built in: modprobe asks it.
+/// Copies the outputs of a finished build into the store. There are no modules, but modprobe still needs
+/// `modules.builtin`.
 fn collect(store: &Store, scratch: &Scratch, out: &Path, source: &SourceParts) -> Result<KernelParts> {
     let read = |name: &str| {
         let path = out.join(name);
@@ -354,7 +359,7 @@ fn collect(store: &Store, scratch: &Scratch, out: &Path, source: &SourceParts) -
     let release = String::from_utf8_lossy(&read("include/config/kernel.release")?).trim().to_owned();
     let root = scratch.path("modules");
     let dir = root.join("lib/modules").join(&release);
-    fs::create_dir_all(&dir).at("make", &dir)?;
+    fs::create_dir_all(&dir).at("create", &dir)?;
     for name in ["modules.builtin", "modules.builtin.modinfo"] {
         fs::write(dir.join(name), read(name)?).at("write", dir.join(name))?;
     }
@@ -365,18 +370,18 @@ fn collect(store: &Store, scratch: &Scratch, out: &Path, source: &SourceParts) -
     Ok(KernelParts { release, vmlinux, bzimage, modules, package })
 }
 
-/// Says what building a kernel would do.
+/// Returns the steps that [`build`] would run.
 ///
 /// # Errors
-/// A part is no configuration, or a tool is missing.
+/// Fails if a fragment is invalid or a tool is missing.
 pub fn plan(store: &Store, request: &KernelRequest) -> Result<Vec<PlanStep>> {
     Ok(Job::observe(request)?.plan(store, request.refresh))
 }
 
-/// Builds a kernel into the store. If nothing changed, nothing is done; what was cut short goes on.
+/// Builds a kernel into the store. A cached kernel is reused, and an interrupted build is resumed.
 ///
 /// # Errors
-/// A part is no configuration, an option cannot be had, a tool is missing, or the build fails.
+/// Fails if a fragment is invalid, an option cannot be set, a tool is missing or compilation fails.
 pub fn build(
     store: &Store,
     request: &KernelRequest,
@@ -393,21 +398,18 @@ pub fn build(
     })
 }
 
-/// A configuration that is being worked on.
+/// A kernel configuration that is being edited.
 #[derive(Debug)]
 pub struct Draft {
     bench: Bench,
-    /// The whole configuration, as the kernel's tools write it.
+    /// The complete `.config`.
     pub config: Config,
-    /// Both end with the draft.
+    /// The scratch directory and the store lock are held until the draft is dropped.
     _scratch: Scratch,
     _shared: File,
 }
 
-/// Resolves a configuration, without building anything.
-///
-/// # Errors
-/// As [`build`].
+/// Resolves the fragments into a complete configuration without compiling the kernel.
 pub fn draft(store: &Store, request: &KernelRequest, progress: &mut dyn FnMut(Progress)) -> Result<Draft> {
     let shared = store.share()?;
     let job = Job::observe(request)?;
@@ -423,27 +425,27 @@ pub fn draft(store: &Store, request: &KernelRequest, progress: &mut dyn FnMut(Pr
 }
 
 impl Draft {
-    /// The file with the whole configuration, to be edited.
+    /// Returns the path of the `.config` file to edit.
     pub fn file(&self) -> PathBuf {
         self.bench.file()
     }
 
-    /// The kernel's own menu for that file. It needs the terminal.
+    /// Returns the `make menuconfig` command for this draft. Run it on a terminal.
     ///
     /// # Errors
-    /// The library that it is drawn with is missing.
+    /// Fails if the ncurses headers are not installed.
     pub fn menu(&self) -> Result<Command> {
         if !Path::new(MENU_HEADER.0).exists() {
             let missing = vec![Tool { name: MENU_HEADER.0, package: MENU_HEADER.1 }];
-            return Err(ImageError::ToolsMissing { missing, what: "the kernel's menu" });
+            return Err(ImageError::ToolsMissing { missing, what: "menuconfig" });
         }
         Ok(self.bench.menu().command()?)
     }
 
-    /// Takes over what was edited, and returns the smallest part that gives it over `minimal`.
+    /// Reads back the edited file and returns the smallest fragment that reproduces it on top of `minimal`.
     ///
     /// # Errors
-    /// It is no configuration, or an option that was changed cannot be had.
+    /// Fails if the file is invalid or a changed option cannot be set.
     pub fn part(&mut self) -> Result<Config> {
         let path = self.file();
         let text = fs::read(&path).at("read", &path)?;
@@ -472,7 +474,7 @@ mod tests {
         assert_eq!([get("EXT4_FS"), get("BRIDGE"), get("IPV6"), get("NR_CPUS")], ["y", "y", "not set", "8"]);
         assert_eq!(of(&[]).unwrap(), of(&["minimal"]).unwrap());
         fs::write(dir.path().join("modules"), "CONFIG_MODULES=y\n").unwrap();
-        for (part, why) in [("maximal", "neither \"minimal\""), ("modules", "without modules")] {
+        for (part, why) in [("maximal", "expected \"minimal\""), ("modules", "without modules")] {
             let error = of(&[part]).unwrap_err();
             assert!(error.is_bad_input() && error.to_string().contains(why), "{error}");
         }
@@ -496,8 +498,8 @@ mod tests {
             step.argv.iter().for_each(|word| text.push_str(&format!("  {word}\n")));
         }
         insta::assert_snapshot!(text, @r"
-        source: download linux-source of Debian trixie
-        configure: 1 options of full, and what they need
+        source: download linux-source from Debian trixie
+        configure: set 1 options from full and resolve their dependencies
           make
           --no-print-directory
           -C
@@ -507,7 +509,7 @@ mod tests {
           -s
           KCONFIG_ALLCONFIG=WORK/wanted.config
           allnoconfig
-        compile: compile with 2 at a time
+        compile: compile with 2 parallel jobs
           make
           --no-print-directory
           -C
@@ -519,7 +521,7 @@ mod tests {
           HOSTCC=ccache gcc
           bzImage
         ");
-        // The number of compilers changes nothing in the result; everything else does.
+        // The job count, ccache and the label do not affect the cache key. Every other input does.
         assert_eq!(Job { jobs: 8, ccache: false, named: "x".into(), ..job.clone() }.key(), job.key());
         assert_ne!(Job { toolchain: "gcc 15".into(), ..job.clone() }.key(), job.key());
         assert_ne!(Job { wanted: Config::default(), ..job.clone() }.key(), job.key());

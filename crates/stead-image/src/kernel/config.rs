@@ -1,7 +1,6 @@
-//! What a kernel is configured with: read from a configuration, or out of a kernel that carries its own; compared, and put
-//! together from parts.
+//! Parses, compares and merges kernel configurations, and extracts them from kernel images.
 //!
-//! Pure: bytes in, values out. Knows the format (`Documentation/kbuild/kconfig.rst` of the kernel), not what options mean.
+//! Does no I/O. It handles the `.config` format (`Documentation/kbuild/kconfig.rst`), but not the meaning of options.
 
 use crate::{bzimage, compression::decompressed};
 use std::{
@@ -12,27 +11,26 @@ use std::{
 use stead_files::input;
 use stead_model::{Failure, FailureKind};
 
-/// What every option's name begins with in a configuration.
 const PREFIX: &str = "CONFIG_";
-/// A kernel that was built with IKCONFIG has its configuration, in gzip, between these two (`kernel/configs.c`).
+/// With `CONFIG_IKCONFIG`, the kernel embeds its gzipped configuration between these markers (`kernel/configs.c`).
 const EMBEDDED: (&[u8], &[u8]) = (b"IKCFG_ST", b"IKCFG_ED");
-/// The largest configuration that is read, in bytes: those of distributions have 300 KiB.
+/// Size limit for a configuration. Distribution configurations are about 300 KiB.
 const MAX_BYTES: u64 = 16 << 20;
 
-/// How one option is set.
+/// The value of a kernel option.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Setting {
-    /// Not at all.
+    /// Not set.
     No,
-    /// As a module.
+    /// Built as a module.
     Module,
     /// Built in.
     Yes,
-    /// To a number or a string, as it is written.
+    /// A number or a quoted string, exactly as written.
     Text(String),
 }
 
-/// As people call it: `not set`, `m`, `y`, or the value.
+/// Formats as `not set`, `m`, `y` or the literal value.
 impl Display for Setting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
@@ -50,27 +48,24 @@ impl serde::Serialize for Setting {
     }
 }
 
-/// Something is no kernel configuration.
+/// An error reading a kernel configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// A line is no setting.
     #[error(
-        "line {line}: {text:?} is no setting of a kernel (CONFIG_NAME=value, or # CONFIG_NAME is not set)"
+        "line {line}: {text:?} is not a kernel option; expected CONFIG_NAME=value or # CONFIG_NAME is not set"
     )]
     Line {
-        /// Counted from 1.
+        /// The 1-based line number.
         line: usize,
-        /// The beginning of it.
+        /// The first 60 characters of the line.
         text: String,
     },
-    /// A kernel without its configuration.
-    #[error("this kernel does not carry its configuration: it was built without CONFIG_IKCONFIG")]
+    #[error("the kernel has no embedded configuration: it was built without CONFIG_IKCONFIG")]
     NotEmbedded,
-    /// A kernel that cannot be read.
     #[error("cannot read the kernel")]
     Kernel(#[source] bzimage::BzImageError),
-    /// Damaged, or too large.
+    /// The data is corrupt or too large.
     #[error("cannot read the configuration")]
     Read(#[source] io::Error),
 }
@@ -80,20 +75,18 @@ impl Failure for ConfigError {
         FailureKind::BadInput
     }
     fn hint(&self) -> Option<String> {
-        let hint = "give the configuration itself: distributions install it as /boot/config-RELEASE";
+        let hint = "pass the configuration file instead; distributions install it as /boot/config-RELEASE";
         matches!(self, Self::NotEmbedded).then(|| hint.to_owned())
     }
 }
 
-/// A configuration, or a part of one (a fragment).
+/// A kernel configuration or config fragment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Config(BTreeMap<String, Setting>);
 
 impl Config {
-    /// Reads whatever has a configuration: the text, compressed or not, or a kernel (`vmlinux`, `bzImage`, `configs.ko`).
-    ///
-    /// # Errors
-    /// [`ConfigError`].
+    /// Reads a configuration from plain or compressed text, or from a kernel that embeds one (`vmlinux`, `bzImage`,
+    /// `configs.ko`).
     pub fn read(bytes: &[u8]) -> Result<Self, ConfigError> {
         let text = match bytes {
             _ if is_kernel(bytes) => embedded(&bzimage::elf(bytes).map_err(ConfigError::Kernel)?)?,
@@ -105,13 +98,11 @@ impl Config {
         Self::parse(&input::decode(text.clone()).unwrap_or_else(|_| lossy()))
     }
 
-    /// Reads the text. The last setting of an option counts, as it does for the kernel's own tools.
-    ///
-    /// # Errors
-    /// [`ConfigError::Line`].
+    /// Parses configuration text. As in Kconfig, the last assignment to an option wins.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let mut settings = BTreeMap::new();
-        // A comment would hide the line after a bare CR, and a non-breaking space would make a setting a comment.
+        // Normalize line endings, or a comment would swallow the line after a bare CR. Likewise, a non-breaking space
+        // would turn `# CONFIG_X is not set` into a plain comment.
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
         for (at, line) in text.lines().enumerate() {
             let line = if line.trim_start().starts_with('#') {
@@ -130,34 +121,34 @@ impl Config {
         Ok(Self(settings))
     }
 
-    /// How an option is set; its name is without `CONFIG_`.
+    /// Returns the value of an option. `name` has no `CONFIG_` prefix.
     pub fn get(&self, name: &str) -> &Setting {
         self.0.get(name).unwrap_or(&Setting::No)
     }
 
-    /// Options with their settings, by name.
+    /// Iterates over the options in name order.
     pub fn settings(&self) -> impl Iterator<Item = (&str, &Setting)> {
         self.0.iter().map(|(name, setting)| (name.as_str(), setting))
     }
 
-    /// Whether it says how an option is set, be it not at all.
+    /// Returns whether the option appears at all, even as "is not set".
     pub fn mentions(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }
 
-    /// Sets one option.
     pub fn set(&mut self, name: &str, setting: Setting) {
         self.0.insert(name.to_owned(), setting);
     }
 
-    /// Those settings that `keep` wants.
+    /// Keeps only the options for which `keep` returns true.
     #[must_use]
     pub fn filtered(mut self, mut keep: impl FnMut(&str, &Setting) -> bool) -> Self {
         self.0.retain(|name, setting| keep(name, setting));
         self
     }
 
-    /// What differs in `other`: name, setting here, setting there. An option that is not mentioned is not set.
+    /// Returns `(name, value in self, value in other)` for each option that differs. An absent option counts as not
+    /// set.
     pub fn differences<'a>(&'a self, other: &'a Self) -> Vec<(&'a str, &'a Setting, &'a Setting)> {
         let mut names: Vec<&str> = self.settings().chain(other.settings()).map(|(name, _)| name).collect();
         names.sort_unstable();
@@ -166,7 +157,7 @@ impl Config {
         both.filter(|(_, here, there)| here != there).collect()
     }
 
-    /// Takes over all settings of `other`; the answer is what it had set otherwise.
+    /// Applies all options from `other` and returns those whose value it overrode.
     pub fn merge(&mut self, other: Self) -> Vec<Overruled> {
         let mut overruled = Vec::new();
         for (name, now) in other.0 {
@@ -178,18 +169,16 @@ impl Config {
     }
 }
 
-/// A setting that another one replaced.
+/// An option whose value was replaced by a later fragment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Overruled {
-    /// The option, without `CONFIG_`.
+    /// The option name, without `CONFIG_`.
     pub name: String,
-    /// As it was.
     pub before: Setting,
-    /// As it is.
     pub now: Setting,
 }
 
-/// The text, as the kernel's build takes it.
+/// Formats in `.config` syntax.
 impl Display for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|(name, setting)| match setting {
@@ -210,14 +199,14 @@ fn setting(line: &str) -> Option<(&str, Setting)> {
     let setting = match value {
         "y" => Setting::Yes,
         "m" => Setting::Module,
-        // In fragments; the kernel's tools write the comment above.
+        // Fragments may use `=n`. The kernel's tools write "is not set" instead.
         "n" => Setting::No,
         text => Setting::Text(text.to_owned()),
     };
     is_name(&name).then_some((name, setting))
 }
 
-/// Whether it is an ELF file or a bzImage (`Documentation/arch/x86/boot.rst`: "HdrS" at 0x202).
+/// Returns whether `bytes` is an ELF file or a bzImage (`Documentation/arch/x86/boot.rst`: "HdrS" at 0x202).
 fn is_kernel(bytes: &[u8]) -> bool {
     bytes.starts_with(b"\x7fELF") || bytes.get(0x202..0x206) == Some(b"HdrS")
 }
@@ -230,7 +219,7 @@ fn embedded(kernel: &[u8]) -> Result<Vec<u8>, ConfigError> {
     unpacked(&rest[..end], MAX_BYTES)
 }
 
-/// Enough of the decompressed bytes for [`is_kernel`].
+/// Decompresses just enough of `bytes` for [`is_kernel`].
 fn header(bytes: &[u8]) -> Result<Vec<u8>, ConfigError> {
     let mut header = Vec::new();
     let reader = decompressed(io::Cursor::new(bytes.to_vec())).map_err(ConfigError::Read)?;
@@ -282,14 +271,14 @@ mod tests {
         for bytes in [TEXT.as_bytes(), &zipped, &kernel, &gzip(&kernel)] {
             assert_eq!(Config::read(bytes).unwrap(), config);
         }
-        let without = Config::read(b"\x7fELF of somebody else").unwrap_err();
+        let without = Config::read(b"\x7fELF without a config").unwrap_err();
         assert!(without.to_string().contains("CONFIG_IKCONFIG") && without.hint().is_some());
     }
 
     #[test]
     fn what_is_no_setting_is_named_with_its_line() {
         let why = |text: &str| Config::parse(text).unwrap_err().to_string();
-        assert!(why("CONFIG_A=y\nroot:x:0:0\n").starts_with("line 2: \"root:x:0:0\" is no setting"));
+        assert!(why("CONFIG_A=y\nroot:x:0:0\n").starts_with("line 2: \"root:x:0:0\" is not a kernel option"));
         assert!(why("CONFIG_A B=y").starts_with("line 1"));
         assert!(Config::parse("# CONFIG_A was a comment").unwrap().settings().next().is_none());
     }

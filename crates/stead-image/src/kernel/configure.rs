@@ -1,7 +1,7 @@
-//! From the options that somebody wants to a kernel's whole configuration and back, by the kernel's own tools.
+//! Expands a config fragment into a complete kernel configuration and back, using the kernel's own Kconfig tools.
 //!
-//! What is not wanted is off (`allnoconfig`), so that a configuration says what a kernel has and not what it leaves out. An option that
-//! the kernel does not take over is an error with its reason ([`super::kconfig`]).
+//! Expansion starts from `allnoconfig`, so a fragment lists only what the kernel includes. If Kconfig rejects a
+//! requested option, [`super::kconfig`] supplies the reason for the error.
 
 use super::{
     build::make,
@@ -19,19 +19,19 @@ use std::{
 };
 use stead_os::Program;
 
-/// Options that are on unless a part names them: updates of a source bring new ones, and nobody should have to notice.
+/// Options with this prefix are enabled unless a fragment sets them, so that new CPU mitigations in a source update
+/// take effect automatically.
 const ALWAYS: &str = "MITIGATION_";
-/// How often what an edit leaves out is looked for. Once is enough for every configuration that was tried.
+/// Maximum number of passes that look for options missing from a minimized fragment. One pass was enough for every
+/// configuration tested.
 const ROUNDS: usize = 3;
 
-/// An option that a kernel does not have as it was wanted.
+/// A requested option that Kconfig dropped or changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lost {
-    /// Its name, without `CONFIG_`.
+    /// The option name, without `CONFIG_`.
     pub option: String,
-    /// How it was wanted.
     pub wanted: Setting,
-    /// Why it is not.
     pub reason: String,
 }
 
@@ -45,7 +45,8 @@ impl fmt::Display for Lost {
     }
 }
 
-/// What was wanted and is not there. Without modules, what is wanted as one is built in.
+/// Returns the requested options that the resolved configuration does not honor. `y` satisfies `m`, since these kernels
+/// have no modules.
 pub fn lost(wanted: &Config, found: &Config, options: &Options) -> Vec<Lost> {
     let is_met = |wanted: &Setting, found: &Setting| {
         wanted == found || (*wanted == Setting::Module && *found == Setting::Yes)
@@ -53,7 +54,7 @@ pub fn lost(wanted: &Config, found: &Config, options: &Options) -> Vec<Lost> {
     wanted
         .settings()
         .filter(|(name, setting)| !is_met(setting, found.get(name)))
-        // A whole configuration also has what follows from others, or from the compiler.
+        // A complete configuration also lists options that are derived from others or from the compiler. Ignore those.
         .filter(|(name, _)| !options.has(name) || options.can_be_chosen(name))
         .map(|(name, setting)| Lost {
             option: name.to_owned(),
@@ -63,16 +64,16 @@ pub fn lost(wanted: &Config, found: &Config, options: &Options) -> Vec<Lost> {
         .collect()
 }
 
-/// The kernel's own resolver.
+/// Returns the `make allnoconfig` command that resolves the requested options.
 pub(super) fn resolve(tree: &Path, out: &Path) -> Program {
     let wanted = format!("KCONFIG_ALLCONFIG={}", out.join(WANTED).display());
     make(tree, out).args(["-s".to_owned(), wanted, "allnoconfig".to_owned()])
 }
 
-/// What is wanted, in the folder of work.
+/// The file in the build directory that holds the requested options.
 const WANTED: &str = "wanted.config";
 
-/// A kernel's tree, and a folder for work on one configuration.
+/// A kernel source tree with a build directory for one configuration.
 #[derive(Debug)]
 pub(super) struct Bench {
     tree: PathBuf,
@@ -109,7 +110,7 @@ impl Bench {
         fs::write(&path, config.to_string()).at("write", path)
     }
 
-    /// The whole configuration that follows, whether or not it has all that is wanted.
+    /// Expands the requested options into a complete configuration, without checking that all of them were honored.
     fn follow(&self, wanted: &Config) -> Result<Config> {
         let mut all = wanted.clone();
         for name in self.options.names().filter(|name| name.starts_with(ALWAYS) && !wanted.mentions(name)) {
@@ -120,10 +121,10 @@ impl Bench {
         self.read(".config")
     }
 
-    /// The whole configuration with these options, and what they need.
+    /// Expands the requested options into a complete configuration.
     ///
     /// # Errors
-    /// [`ImageError::KernelOptions`].
+    /// Returns [`ImageError::KernelOptions`] if Kconfig rejects an option.
     pub fn resolve(&self, wanted: &Config) -> Result<Config> {
         let found = self.follow(wanted)?;
         match lost(wanted, &found, &self.options) {
@@ -132,10 +133,10 @@ impl Bench {
         }
     }
 
-    /// The whole configuration after an edit. What an option needed that was taken out goes with it.
+    /// Resolves an edited configuration. Options that depended on a removed option are dropped too.
     ///
     /// # Errors
-    /// [`ImageError::KernelOptions`] for an option that was changed.
+    /// Returns [`ImageError::KernelOptions`] if Kconfig rejects an option that the edit changed.
     pub fn edited(&self, before: &Config, edited: &Config) -> Result<Config> {
         let found = self.follow(edited)?;
         let changed: BTreeSet<&str> = before.differences(edited).into_iter().map(|(name, ..)| name).collect();
@@ -146,10 +147,10 @@ impl Bench {
         }
     }
 
-    /// The smallest part of a configuration from which, over `base`, all of it follows.
+    /// Returns the smallest fragment that reproduces the complete configuration when applied on top of `base`.
     ///
-    /// `savedefconfig` knows what differs from the kernel's defaults, but here everything is off. So what is on by default is
-    /// added: what is missing without it, and can be chosen (`listnewconfig`).
+    /// `savedefconfig` lists only differences from the kernel's defaults, whereas Stead starts from `allnoconfig`. So
+    /// this also adds the user-selectable options that default to on, which `listnewconfig` reports.
     pub fn smallest(&self, whole: &Config, base: &Config) -> Result<Config> {
         self.write(".config", whole)?;
         self.run("savedefconfig")?;
@@ -166,9 +167,9 @@ impl Bench {
             let asked = self.run("listnewconfig")?;
             let asked: Vec<&str> = asked.lines().filter(|line| line.starts_with("CONFIG_")).collect();
             let asked = Config::parse(&asked.join("\n"))
-                .map_err(|e| ImageError::Damaged { what: format!("the list of new options: {e}") })?;
+                .map_err(|e| ImageError::Damaged { what: format!("output of make listnewconfig: {e}") })?;
             let on_by_default = whole.clone().filtered(|name, setting| {
-                // Numbers and texts have their defaults without being named, and so has a choice.
+                // Numbers, strings and choices get their defaults without being listed.
                 let is_switch = matches!(setting, Setting::Yes | Setting::Module);
                 is_switch
                     && !self.options.is_of_choice(name)
@@ -180,7 +181,7 @@ impl Bench {
             no if name.starts_with(ALWAYS) => no && !base.mentions(name),
             no => !no && base.get(name) != setting,
         });
-        // The base may have what is not wanted here.
+        // Override the options in `base` that the complete configuration sets differently.
         for (name, _) in base.settings().filter(|(name, setting)| whole.get(name) != *setting) {
             part.set(name, whole.get(name).clone());
         }
@@ -204,13 +205,13 @@ mod tests {
     #[test]
     fn an_option_that_is_not_taken_over_is_named_with_its_reason() {
         assert_eq!(lost_of("CONFIG_A=m\n# CONFIG_B is not set\n", "CONFIG_A=y\n"), Vec::<String>::new());
-        assert_eq!(lost_of("CONFIG_B=y\n", ""), ["CONFIG_B=y: it needs A"]);
+        assert_eq!(lost_of("CONFIG_B=y\n", ""), ["CONFIG_B=y: depends on A"]);
         assert_eq!(lost_of("CONFIG_D=7\n", ""), ["CONFIG_D=7: this kernel has no such option"]);
         assert_eq!(
             lost_of("# CONFIG_A is not set\n", "CONFIG_A=y\n"),
-            ["CONFIG_A=n: this kernel decides otherwise"]
+            ["CONFIG_A=n: overridden by this kernel's Kconfig rules"]
         );
-        // Nobody chooses it: it follows from others.
+        // C has no prompt, so it is derived from other options and is not reported.
         assert_eq!(lost_of("CONFIG_C=y\n", ""), Vec::<String>::new());
     }
 }

@@ -1,34 +1,35 @@
-//! What a kernel's own `Kconfig` files say of its options: whether there is such an option, and what it waits for.
+//! Parses a kernel's `Kconfig` files to explain why an option could not be set.
 //!
-//! Pure: files come from a function. Knows as much of the language (`Documentation/kbuild/kconfig-language.rst` of the
-//! kernel) as an explanation needs; the kernel's own tools decide.
+//! Does no I/O: the caller supplies the files. Only the parts of the language
+//! (`Documentation/kbuild/kconfig-language.rst`) needed for error messages are implemented. The kernel's own tools
+//! resolve the configuration.
 
 use super::config::{Config, Setting};
 use std::collections::BTreeMap;
 
-/// `Kconfig` files that name each other are read this deep; the kernel's are under ten.
+/// Maximum nesting of `source` directives. The kernel uses fewer than ten levels.
 const MAX_DEPTH: usize = 32;
 
-/// The options of a kernel.
+/// The options that a kernel's Kconfig files define.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Options {
     known: BTreeMap<String, Vec<Definition>>,
-    /// By the option that is selected: who selects it.
+    /// Maps an option to the options that `select` it.
     selected_by: BTreeMap<String, Vec<String>>,
 }
 
-/// One place that defines an option.
+/// One `config` entry. An option can have several.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct Definition {
-    /// It can be chosen; others follow from what is chosen.
+    /// Whether the user can set the option. Options without a prompt are derived from others.
     asks: bool,
-    /// One of several, of which one is always chosen.
+    /// Whether the option is a member of a `choice` block.
     of_choice: bool,
-    /// Expressions that must all hold for it to be chosen.
+    /// Expressions that must all be true for the option to be selectable.
     needs: Vec<String>,
 }
 
-/// What is around an option: a condition, a menu, a choice.
+/// An enclosing `if`, `menu` or `choice` block.
 #[derive(Debug, Default)]
 struct Block {
     is_choice: bool,
@@ -36,45 +37,43 @@ struct Block {
 }
 
 impl Options {
-    /// Reads the file `Kconfig` and those that it names. `read` gives their text by their path in the kernel's tree.
+    /// Parses `Kconfig` and the files it sources. `read` returns a file's text, given its path in the kernel tree.
     pub fn read(read: &dyn Fn(&str) -> Option<String>) -> Self {
         let mut options = Self::default();
         options.file("Kconfig", read, &mut Vec::new(), 0);
         options
     }
 
-    /// Whether somebody can choose it; of the others, no configuration decides.
+    /// Returns whether the user can set the option. A configuration has no effect on options without a prompt.
     pub fn can_be_chosen(&self, name: &str) -> bool {
         self.known.get(name).is_some_and(|places| places.iter().any(|place| place.asks))
     }
 
-    /// Whether it is one of several, of which one is always chosen.
+    /// Returns whether the option is a member of a `choice` block.
     pub fn is_of_choice(&self, name: &str) -> bool {
         self.known.get(name).is_some_and(|places| places.iter().any(|place| place.of_choice))
     }
 
-    /// Names of all options.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.known.keys().map(String::as_str)
     }
 
-    /// Whether there is such an option.
     pub fn has(&self, name: &str) -> bool {
         self.known.contains_key(name)
     }
 
-    /// Why an option is not as it was wanted, in a kernel that is configured like this.
+    /// Explains why an option does not have its requested value in the resolved `config`.
     pub fn reason(&self, name: &str, config: &Config) -> String {
         let Some(places) = self.known.get(name) else { return "this kernel has no such option".into() };
         if *config.get(name) != Setting::No {
             let by = self.selected_by.get(name).into_iter().flatten();
             let by: Vec<&str> = by.map(String::as_str).filter(|by| *config.get(by) != Setting::No).collect();
             return match by[..] {
-                [] => "this kernel decides otherwise".into(),
-                _ => format!("{} needs it", by.join(", ")),
+                [] => "overridden by this kernel's Kconfig rules".into(),
+                _ => format!("selected by {}", by.join(", ")),
             };
         }
-        // Of several places, the one that comes closest.
+        // If the option has several definitions, report the one with the fewest unmet dependencies.
         let lacking = |place: &Definition| -> Vec<String> {
             let terms = place.needs.iter().flat_map(|expression| conjuncts(expression));
             let mut terms: Vec<String> =
@@ -83,8 +82,8 @@ impl Options {
             terms
         };
         match places.iter().filter(|place| place.asks).map(lacking).min_by_key(Vec::len) {
-            Some(terms) if !terms.is_empty() => format!("it needs {}", terms.join(" && ")),
-            _ => "another choice excludes it".into(),
+            Some(terms) if !terms.is_empty() => format!("depends on {}", terms.join(" && ")),
+            _ => "excluded by another option of the same choice".into(),
         }
     }
 
@@ -174,13 +173,13 @@ impl Options {
     }
 }
 
-/// Columns before the text; a tab ends at a multiple of eight.
+/// Returns the width of a line's indentation, with tab stops every eight columns.
 fn indentation(line: &str) -> usize {
     let blank = line.chars().take_while(|c| c.is_whitespace());
     blank.fold(0, |at, c| if c == '\t' { at / 8 * 8 + 8 } else { at + 1 })
 }
 
-/// Parts of an expression between operators that are outside of all parentheses.
+/// Splits an expression at each `operator` that is outside parentheses.
 fn split<'a>(expression: &'a str, operator: &str) -> Vec<&'a str> {
     let (mut parts, mut depth, mut from) = (Vec::new(), 0, 0);
     for (at, c) in expression.char_indices() {
@@ -198,12 +197,13 @@ fn split<'a>(expression: &'a str, operator: &str) -> Vec<&'a str> {
     parts
 }
 
-/// What must all hold.
+/// Splits an expression into terms that must all be true.
 fn conjuncts(expression: &str) -> Vec<&str> {
     if split(expression, "||").len() > 1 { vec![expression] } else { split(expression, "&&") }
 }
 
-/// Whether an expression holds. One that asks the compiler does: what it answers is in the configuration.
+/// Evaluates an expression. Compiler probes count as true, because their results are already reflected in the
+/// configuration.
 fn holds(expression: &str, config: &Config) -> bool {
     let either = split(expression, "||");
     if either.len() > 1 {
@@ -265,12 +265,12 @@ mod tests {
         let options = options();
         let reason = |name: &str, config: &str| options.reason(name, &Config::parse(config).unwrap());
         let net = "CONFIG_64BIT=y\nCONFIG_NET=y\n";
-        assert_eq!(reason("NFT", net), "it needs INET && (A || B) && !64BIT");
-        assert_eq!(reason("NFT", "CONFIG_INET=y\nCONFIG_B=m\n"), "it needs NET");
-        assert_eq!(reason("OUT", net), "it needs EXPERT");
+        assert_eq!(reason("NFT", net), "depends on INET && (A || B) && !64BIT");
+        assert_eq!(reason("NFT", "CONFIG_INET=y\nCONFIG_B=m\n"), "depends on NET");
+        assert_eq!(reason("OUT", net), "depends on EXPERT");
         assert_eq!(reason("OTHER", net), "this kernel has no such option");
-        assert_eq!(reason("LIB", "CONFIG_LIB=y\nCONFIG_NFT=y\n"), "NFT needs it");
-        assert!(!options.has("FAKE"), "it is in a help text");
+        assert_eq!(reason("LIB", "CONFIG_LIB=y\nCONFIG_NFT=y\n"), "selected by NFT");
+        assert!(!options.has("FAKE"), "FAKE appears only in help text");
         assert!(options.can_be_chosen("NFT") && !options.can_be_chosen("LIB"));
     }
 

@@ -1,7 +1,8 @@
-//! The kernel of a node image: the package is downloaded and opened without being installed (no initramfs tools), its ELF
-//! kernel is unpacked, and its modules become a separate layer. Beside it: what kernels are configured with ([`config`]),
-//! what needs which option ([`needs`]), and how one
-//! is built from source ([`build`]).
+//! Provides the kernel of a node image.
+//!
+//! A Debian kernel package is extracted without being installed, so no initramfs tools run. The ELF kernel is unpacked
+//! from the bzImage, and the modules become a separate layer. Submodules parse kernel configurations ([`config`]),
+//! check them against requirements ([`requirements`]) and build kernels from source ([`build`]).
 
 pub mod build;
 pub mod config;
@@ -30,29 +31,26 @@ use stead_model::{
     recipe::Debian,
 };
 
-/// The largest file of a kernel package that is held in memory, in bytes: bzImage, configuration.
+/// Size limit for the bzImage and the configuration in a kernel package, which are read into memory.
 const MAX_BOOT_FILE_BYTES: u64 = 256 << 20;
 
-/// The parts of an image that come from its kernel.
+/// The artifacts that a kernel contributes to an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KernelParts {
-    /// As `uname -r` prints it. Empty for a kernel without modules whose release is unknown.
+    /// The output of `uname -r`. Empty if the kernel has no modules and its release is unknown.
     pub release: String,
-    /// Uncompressed ELF kernel with a PVH entry.
+    /// The uncompressed ELF kernel, with a PVH entry point.
     pub vmlinux: Artifact,
     /// The compressed kernel, if the input was compressed.
     pub bzimage: Option<Artifact>,
-    /// The modules' layer, if it has modules.
+    /// The layer with the kernel modules, if there are any.
     pub modules: Option<Artifact>,
-    /// The real package and its version.
+    /// Name and version of the Debian package, after resolving any metapackage.
     pub package: Option<(String, String)>,
 }
 
 impl KernelParts {
-    /// Those of an image that is in a store.
-    ///
-    /// # Errors
-    /// It has no kernel.
+    /// Returns the kernel artifacts of a built image. Fails if the image has no kernel.
     pub(crate) fn of_image(image: &Manifest) -> Result<Self> {
         let none = || ImageError::input("kernel.image", format!("image {} has no kernel", image.name));
         let boot = image.boot.as_ref().ok_or_else(none)?;
@@ -69,10 +67,9 @@ impl KernelParts {
         })
     }
 
-    /// Name of the modules' layer.
+    /// Name of the layer that holds the modules.
     pub const LAYER: &str = "kernel";
 
-    /// Digests of all its blobs.
     pub fn blobs(&self) -> Vec<Digest> {
         [Some(&self.vmlinux), self.bzimage.as_ref(), self.modules.as_ref()]
             .into_iter()
@@ -82,10 +79,10 @@ impl KernelParts {
     }
 }
 
-/// Where an image has its kernel's modules: `/lib` is a link into `/usr`.
+/// The module directory in an image. `/lib` is a symlink into `/usr`.
 pub const MODULES_DIR: &str = "usr/lib/modules";
 
-/// Downloads and opens a kernel package, or the one that a metapackage depends on.
+/// Downloads and extracts a kernel package. A metapackage resolves to the package it depends on.
 pub(crate) fn from_package(
     store: &Store,
     scratch: &Scratch,
@@ -119,7 +116,7 @@ pub(crate) fn from_package(
     Ok(KernelParts { release, vmlinux, bzimage, modules: layer, package: Some((real, version)) })
 }
 
-/// The kernel of an image in this store or another one.
+/// Reuses the kernel of another image, copying its blobs if that image is in a different store.
 pub(crate) fn from_image(
     store: &Store,
     scratch: &Scratch,
@@ -133,10 +130,10 @@ pub(crate) fn from_image(
     Ok(parts)
 }
 
-/// Limit on a kernel that a user names, in bytes. One with full debug information has most of a gigabyte.
+/// Size limit for a user-supplied kernel file. A kernel with full debug information is close to 1 GB.
 pub const MAX_FILE_BYTES: u64 = 2 << 30;
 
-/// A kernel given as a file, with its modules, if any, below `modules/lib/modules/<release>`.
+/// Imports a kernel from a file, with optional modules from `<modules>/lib/modules/<release>`.
 pub(crate) fn from_path(
     store: &Store,
     scratch: &Scratch,
@@ -158,11 +155,11 @@ pub(crate) fn from_path(
     let [release] = &releases[..] else {
         return Err(ImageError::input(
             dir.display().to_string(),
-            format!("contains {} kernel releases, not one", releases.len()),
+            format!("expected exactly one kernel release, found {}", releases.len()),
         ));
     };
     let target = scratch.path("modules/lib/modules");
-    fs::create_dir_all(&target).at("make", &target)?;
+    fs::create_dir_all(&target).at("create", &target)?;
     copy_tree(&dir.join(release), &target.join(release))?;
     parts.modules = modules_layer(store, scratch, &scratch.path("modules"), release, None)?;
     parts.release = release.clone();
@@ -170,17 +167,17 @@ pub(crate) fn from_path(
 }
 
 fn copy_tree(from: &Path, to: &Path) -> Result<()> {
-    fs::create_dir(to).at("make", to)?;
+    fs::create_dir(to).at("create", to)?;
     for entry in fs::read_dir(from).at("list", from)? {
         let entry = entry.at("list", from)?;
-        let kind = entry.file_type().at("look at", entry.path())?;
+        let kind = entry.file_type().at("stat", entry.path())?;
         let target = to.join(entry.file_name());
         if kind.is_dir() {
             copy_tree(&entry.path(), &target)?;
         } else if kind.is_file() {
             fs::copy(entry.path(), &target).at("copy", entry.path())?;
         }
-        // Links (`build`, `source`) point to headers, which images do not contain.
+        // Skip symlinks (`build`, `source`). They point to headers, which images do not contain.
     }
     Ok(())
 }
@@ -194,12 +191,12 @@ fn kernel_blobs(store: &Store, name: &str, image: &[u8]) -> Result<(Artifact, Op
 
 #[derive(Debug, Default)]
 struct Opened {
-    /// Release and bytes of `/boot/vmlinuz-<release>`.
+    /// The release and the contents of `/boot/vmlinuz-<release>`.
     image: Option<(String, Vec<u8>)>,
     config: Option<Vec<u8>>,
 }
 
-/// Reads kernel and configuration from a package's tar, and writes its modules below `modules`.
+/// Reads the kernel and its configuration from a package's tar, and extracts the modules into `modules`.
 fn open_package(reader: impl Read, modules: &Path) -> Result<Opened, TarError> {
     let mut opened = Opened::default();
     let mut tree = Tree::default();
@@ -214,7 +211,7 @@ fn open_package(reader: impl Read, modules: &Path) -> Result<Opened, TarError> {
                 data.take(MAX_BOOT_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(TarError::Read)?;
                 if bytes.len() as u64 > MAX_BOOT_FILE_BYTES {
                     return Err(TarError::TooLarge {
-                        what: "bytes in a file of /boot",
+                        what: "bytes in a file under /boot",
                         limit: MAX_BOOT_FILE_BYTES,
                     });
                 }
@@ -227,7 +224,8 @@ fn open_package(reader: impl Read, modules: &Path) -> Result<Opened, TarError> {
             } else if let Some(rest) = name.strip_prefix("usr/").unwrap_or(&name).strip_prefix("lib/modules/")
                 && matches!(entry.kind, Kind::File(_))
             {
-                // The path was checked: relative, without "..", and not below a link of this archive; `modules` is private.
+                // Joining is safe: `walk` has checked that the path is relative, has no "..", and does not pass through
+                // a symlink from this archive. `modules` is a private directory.
                 let target = modules.join("lib/modules").join(rest);
                 let mut write = || -> io::Result<()> {
                     fs::create_dir_all(target.parent().unwrap_or(modules))?;
@@ -241,7 +239,8 @@ fn open_package(reader: impl Read, modules: &Path) -> Result<Opened, TarError> {
     Ok(opened)
 }
 
-/// Runs depmod and packs `usr/lib/modules/<release>` (and the kernel's configuration, which some programs look for).
+/// Runs depmod and packs `usr/lib/modules/<release>` into a layer. Also adds `/boot/config-<release>`, which some
+/// programs read.
 fn modules_layer(
     store: &Store,
     scratch: &Scratch,

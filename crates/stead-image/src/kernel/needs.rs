@@ -1,40 +1,36 @@
-//! What needs which option of a kernel, and what for.
+//! Lists the kernel options that each workload and hypervisor requires, and checks a configuration against them.
 //!
-//! A table and a pure function. Sources: `lxc-checkconfig` (LXC 5.0) and the documentation of Incus and LXD; kubeadm's own
-//! list (`k8s.io/system-validators` 1.12); the rules that kube-proxy 1.37 writes in each of its modes; Firecracker's
-//! `docs/kernel-policy.md` (1.16).
+//! Sources: `lxc-checkconfig` (LXC 5.0) and the Incus and LXD documentation; kubeadm's list (`k8s.io/system-validators`
+//! 1.12); the rules that kube-proxy 1.37 writes in each mode; Firecracker's `docs/kernel-policy.md` (1.16).
 
 use super::config::{Config, Setting};
 use Weight::{BuiltIn, Required, Useful};
 use serde::Serialize;
 use std::fmt;
 
-/// What a kernel may have to run, or run on.
+/// A workload that a kernel runs, or a hypervisor that it runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Purpose {
-    /// A node of Stead with a kernel of its own.
+    /// A Stead node that boots its own kernel.
     Node,
-    /// A guest of QEMU.
+    /// A QEMU guest.
     Qemu,
-    /// A guest of Firecracker.
+    /// A Firecracker guest.
     Firecracker,
-    /// Incus.
     Incus,
-    /// LXD.
     Lxd,
-    /// Kubernetes, whatever its proxy.
+    /// Kubernetes, regardless of the kube-proxy mode.
     Kubernetes,
-    /// kube-proxy with nftables, Stead's choice.
+    /// kube-proxy in nftables mode, which is Stead's default.
     ProxyNftables,
-    /// kube-proxy with iptables.
+    /// kube-proxy in iptables mode.
     ProxyIptables,
-    /// kube-proxy with IPVS.
+    /// kube-proxy in IPVS mode.
     ProxyIpvs,
 }
 
 impl Purpose {
-    /// All of them.
     pub const ALL: [Self; 9] = [
         Self::Node,
         Self::Qemu,
@@ -47,7 +43,7 @@ impl Purpose {
         Self::ProxyIpvs,
     ];
 
-    /// The word for it on the command line, as it serialises.
+    /// Returns the name used on the command line and in JSON.
     pub fn word(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -82,39 +78,38 @@ impl fmt::Display for Purpose {
     }
 }
 
-/// How much depends on an option.
+/// How strongly a purpose depends on an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Weight {
-    /// Everything, and a module would come too late.
+    /// Required, and needed before modules can be loaded.
     BuiltIn,
-    /// Everything.
+    /// Required, either built in or as a module.
     Required,
-    /// What the reason says.
+    /// Needed only for the feature named in the reason.
     Useful,
 }
 
-/// One need: any of these options satisfies it. Names changed over the years.
+/// A level, a list of alternative options, and the reason. Alternatives cover options that were renamed between kernel
+/// versions.
 struct Need(Weight, &'static [&'static str], &'static str);
 
-/// An option that a purpose needs, and how it is set.
+/// The result of checking one requirement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// For what.
     pub purpose: Purpose,
-    /// Its name, without `CONFIG_`; the first of those that would do.
+    /// The option name, without `CONFIG_`. Of several alternatives, this is the one that is set, or else the first.
     pub option: &'static str,
-    /// How it is set.
+    /// The option's value in the configuration.
     pub found: Setting,
-    /// How much depends on it.
     pub weight: Weight,
-    /// What it is for.
+    /// The feature that depends on the option.
     pub reason: &'static str,
-    /// Whether that is enough.
+    /// Whether the value satisfies the requirement.
     pub ok: bool,
 }
 
-/// Looks for everything that these purposes need.
+/// Checks a configuration against every requirement of the given purposes.
 pub fn check(config: &Config, purposes: &[Purpose]) -> Vec<Finding> {
     let look = |purpose: Purpose| {
         purpose.needs().into_iter().flatten().map(move |Need(weight, options, reason)| {
@@ -123,7 +118,7 @@ pub fn check(config: &Config, purposes: &[Purpose]) -> Vec<Finding> {
                 Setting::Module => 1,
                 _ => 2,
             });
-            // Of options that are all missing, the first is the one to set.
+            // If none of the alternatives is set, suggest the first.
             let option = best.filter(|o| *config.get(o) != Setting::No).unwrap_or(options[0]);
             let found = config.get(option).clone();
             let ok = match found {
@@ -137,138 +132,138 @@ pub fn check(config: &Config, purposes: &[Purpose]) -> Vec<Finding> {
     purposes.iter().copied().flat_map(look).collect()
 }
 
-/// What `stead-node` does before it can load a module, and what its image consists of.
+/// Options for booting `stead-node` and mounting its image.
 const NODE: &[Need] = &[
-    Need(BuiltIn, &["BLK_DEV_INITRD"], "the node program starts from the initrd"),
-    Need(BuiltIn, &["DEVTMPFS"], "device files"),
-    Need(BuiltIn, &["TMPFS"], "changes to the root are kept in memory"),
-    Need(BuiltIn, &["UNIX"], "sockets between programs"),
+    Need(BuiltIn, &["BLK_DEV_INITRD"], "stead-node starts from the initrd"),
+    Need(BuiltIn, &["DEVTMPFS"], "device nodes in /dev"),
+    Need(BuiltIn, &["TMPFS"], "the writable layer of the root filesystem"),
+    Need(BuiltIn, &["UNIX"], "Unix domain sockets"),
     Need(BuiltIn, &["INET"], "the agent listens on TCP"),
-    Need(Required, &["SQUASHFS"], "layers of the image"),
-    Need(Required, &["SQUASHFS_ZSTD"], "their compression"),
-    Need(Required, &["OVERLAY_FS"], "layers one over the other"),
+    Need(Required, &["SQUASHFS"], "image layers"),
+    Need(Required, &["SQUASHFS_ZSTD"], "zstd-compressed image layers"),
+    Need(Required, &["OVERLAY_FS"], "stacking image layers"),
     Need(Required, &["EXT4_FS"], "data disks"),
-    Need(Useful, &["BTRFS_FS"], "storage disks of Incus and LXD"),
-    Need(Useful, &["PACKET"], "addresses by DHCP"),
+    Need(Useful, &["BTRFS_FS"], "Incus and LXD storage disks"),
+    Need(Useful, &["PACKET"], "the DHCP client"),
     Need(Useful, &["IPV6"], "IPv6"),
 ];
 
-/// What every virtual machine has.
+/// Options for any virtual machine.
 const GUEST: &[Need] = &[
     Need(Required, &["VIRTIO_BLK"], "disks"),
-    Need(Required, &["VIRTIO_NET"], "network cards"),
-    Need(BuiltIn, &["SERIAL_8250_CONSOLE"], "the console"),
-    Need(Useful, &["HW_RANDOM_VIRTIO"], "randomness from the host, without which a first boot may wait"),
-    Need(Useful, &["VIRTIO_BALLOON"], "memory given back to the host"),
+    Need(Required, &["VIRTIO_NET"], "network interfaces"),
+    Need(BuiltIn, &["SERIAL_8250_CONSOLE"], "the serial console"),
+    Need(Useful, &["HW_RANDOM_VIRTIO"], "entropy from the host; without it the first boot may stall"),
+    Need(Useful, &["VIRTIO_BALLOON"], "returning memory to the host"),
 ];
 
 const QEMU: &[Need] = &[
-    Need(BuiltIn, &["PVH"], "the entry through which an uncompressed kernel starts"),
-    Need(Required, &["VIRTIO_PCI"], "devices on the PCI bus"),
-    Need(BuiltIn, &["ACPI"], "the power button, and power off"),
-    Need(Useful, &["VIRTIO_MMIO"], "machines of type microvm"),
+    Need(BuiltIn, &["PVH"], "booting an uncompressed kernel"),
+    Need(Required, &["VIRTIO_PCI"], "virtio PCI devices"),
+    Need(BuiltIn, &["ACPI"], "the power button and power-off"),
+    Need(Useful, &["VIRTIO_MMIO"], "the microvm machine type"),
 ];
 
 const FIRECRACKER: &[Need] = &[
-    Need(BuiltIn, &["KVM_GUEST"], "the guest's clock"),
-    Need(Required, &["VIRTIO_MMIO"], "all of its devices"),
-    Need(BuiltIn, &["ACPI"], "how devices are found since version 1.8"),
-    Need(BuiltIn, &["PCI"], "the kernel's ACPI needs it"),
-    Need(Required, &["SERIO_I8042"], "a clean shutdown, which is asked for by Ctrl-Alt-Del"),
-    Need(Required, &["KEYBOARD_ATKBD"], "the same"),
-    Need(Useful, &["VIRTIO_MMIO_CMDLINE_DEVICES"], "finding devices without ACPI, before version 1.8"),
-    Need(Useful, &["VIRTIO_VSOCKETS"], "sockets between host and guest"),
+    Need(BuiltIn, &["KVM_GUEST"], "the paravirtualized clock"),
+    Need(Required, &["VIRTIO_MMIO"], "all Firecracker devices"),
+    Need(BuiltIn, &["ACPI"], "device discovery in Firecracker 1.8 and later"),
+    Need(BuiltIn, &["PCI"], "required by ACPI"),
+    Need(Required, &["SERIO_I8042"], "clean shutdown through Ctrl-Alt-Del"),
+    Need(Required, &["KEYBOARD_ATKBD"], "clean shutdown through Ctrl-Alt-Del"),
+    Need(Useful, &["VIRTIO_MMIO_CMDLINE_DEVICES"], "device discovery before Firecracker 1.8"),
+    Need(Useful, &["VIRTIO_VSOCKETS"], "vsock between host and guest"),
 ];
 
-/// What any container consists of.
+/// Options for any container runtime.
 const CONTAINERS: &[Need] = &[
     Need(BuiltIn, &["NAMESPACES"], "containers"),
-    Need(BuiltIn, &["UTS_NS"], "host names of their own"),
-    Need(BuiltIn, &["IPC_NS"], "shared memory of their own"),
-    Need(BuiltIn, &["PID_NS"], "processes of their own"),
-    Need(BuiltIn, &["NET_NS"], "networks of their own"),
-    Need(BuiltIn, &["CGROUPS"], "limits"),
-    Need(BuiltIn, &["MEMCG"], "limits on memory"),
-    Need(BuiltIn, &["CPUSETS"], "chosen processors"),
-    Need(BuiltIn, &["CGROUP_PIDS"], "limits on processes"),
-    Need(BuiltIn, &["CGROUP_SCHED"], "shares of processor time"),
-    Need(BuiltIn, &["FAIR_GROUP_SCHED"], "the same"),
-    Need(BuiltIn, &["CGROUP_BPF"], "which devices a container may use, with version 2 of control groups"),
-    Need(BuiltIn, &["SECCOMP_FILTER"], "which system calls a container may make"),
-    Need(Required, &["VETH"], "network cards of containers"),
-    Need(Required, &["BRIDGE"], "the network between them"),
-    Need(Required, &["OVERLAY_FS"], "their root filesystems"),
-    Need(Useful, &["CFS_BANDWIDTH"], "quotas of processor time"),
-    Need(Useful, &["CGROUP_HUGETLB"], "limits on huge pages"),
+    Need(BuiltIn, &["UTS_NS"], "per-container hostnames"),
+    Need(BuiltIn, &["IPC_NS"], "IPC isolation"),
+    Need(BuiltIn, &["PID_NS"], "process isolation"),
+    Need(BuiltIn, &["NET_NS"], "network isolation"),
+    Need(BuiltIn, &["CGROUPS"], "resource limits"),
+    Need(BuiltIn, &["MEMCG"], "memory limits"),
+    Need(BuiltIn, &["CPUSETS"], "CPU pinning"),
+    Need(BuiltIn, &["CGROUP_PIDS"], "process limits"),
+    Need(BuiltIn, &["CGROUP_SCHED"], "CPU shares"),
+    Need(BuiltIn, &["FAIR_GROUP_SCHED"], "CPU shares"),
+    Need(BuiltIn, &["CGROUP_BPF"], "device access control with cgroup v2"),
+    Need(BuiltIn, &["SECCOMP_FILTER"], "system call filtering"),
+    Need(Required, &["VETH"], "container network interfaces"),
+    Need(Required, &["BRIDGE"], "bridged container networks"),
+    Need(Required, &["OVERLAY_FS"], "container root filesystems"),
+    Need(Useful, &["CFS_BANDWIDTH"], "CPU quotas"),
+    Need(Useful, &["CGROUP_HUGETLB"], "huge page limits"),
 ];
 
-/// System containers, which Incus and LXD run.
+/// Options for Incus and LXD system containers.
 const INSTANCES: &[Need] = &[
     Need(BuiltIn, &["USER_NS"], "unprivileged containers"),
-    Need(BuiltIn, &["KEYS"], "keyrings, which systemd makes in every container"),
-    Need(Required, &["NF_TABLES"], "the way out of the managed bridge"),
-    Need(Required, &["NFT_MASQ"], "the same"),
-    Need(Required, &["FUSE_FS"], "lxcfs, by which a container sees its own limits"),
-    Need(Useful, &["CHECKPOINT_RESTORE"], "comparing processes, and saved states"),
-    Need(Useful, &["SECURITY_APPARMOR"], "a second wall around containers"),
-    Need(Useful, &["BTRFS_FS"], "storage pools with cheap snapshots"),
-    Need(Useful, &["DM_THIN_PROVISIONING"], "storage pools of type lvm"),
-    Need(Useful, &["MACVLAN"], "network cards of type macvlan"),
+    Need(BuiltIn, &["KEYS"], "keyrings, which systemd creates in every container"),
+    Need(Required, &["NF_TABLES"], "firewall rules of the managed bridge"),
+    Need(Required, &["NFT_MASQ"], "NAT for the managed bridge"),
+    Need(Required, &["FUSE_FS"], "lxcfs, which shows a container its own resource limits"),
+    Need(Useful, &["CHECKPOINT_RESTORE"], "kcmp(2) and stateful snapshots"),
+    Need(Useful, &["SECURITY_APPARMOR"], "AppArmor confinement of containers"),
+    Need(Useful, &["BTRFS_FS"], "btrfs storage pools"),
+    Need(Useful, &["DM_THIN_PROVISIONING"], "LVM thin pools"),
+    Need(Useful, &["MACVLAN"], "macvlan NICs"),
     Need(Useful, &["VLAN_8021Q"], "VLANs"),
     Need(Useful, &["KVM_INTEL", "KVM_AMD", "KVM"], "virtual machines"),
-    Need(Useful, &["VHOST_VSOCK"], "the agent of virtual machines"),
-    Need(Useful, &["TUN"], "the same, and VPNs in containers"),
+    Need(Useful, &["VHOST_VSOCK"], "the guest agent in virtual machines"),
+    Need(Useful, &["TUN"], "VM networking, and VPNs in containers"),
 ];
 
 const PODS: &[Need] = &[
-    Need(BuiltIn, &["INET"], "kubeadm's own check"),
-    Need(BuiltIn, &["PROC_FS"], "kubeadm's own check"),
-    Need(Required, &["EXT4_FS"], "kubeadm's own check"),
-    Need(Required, &["NETFILTER_XT_TARGET_REDIRECT", "IP_NF_TARGET_REDIRECT"], "kubeadm's own check"),
-    Need(Required, &["NETFILTER_XT_MATCH_COMMENT"], "kubeadm's own check"),
+    Need(BuiltIn, &["INET"], "kubeadm preflight check"),
+    Need(BuiltIn, &["PROC_FS"], "kubeadm preflight check"),
+    Need(Required, &["EXT4_FS"], "kubeadm preflight check"),
+    Need(Required, &["NETFILTER_XT_TARGET_REDIRECT", "IP_NF_TARGET_REDIRECT"], "kubeadm preflight check"),
+    Need(Required, &["NETFILTER_XT_MATCH_COMMENT"], "kubeadm preflight check"),
     Need(Useful, &["USER_NS"], "pods with `hostUsers: false`"),
-    Need(Useful, &["BRIDGE_NETFILTER"], "Services between pods of one bridge"),
-    Need(Useful, &["VXLAN"], "most network plugins"),
+    Need(Useful, &["BRIDGE_NETFILTER"], "Service traffic between pods on the same bridge"),
+    Need(Useful, &["VXLAN"], "most CNI plugins"),
 ];
 
 const NFTABLES: &[Need] = &[
-    Need(Required, &["NF_TABLES"], "its rules"),
-    Need(BuiltIn, &["NF_TABLES_IPV4"], "its table for IPv4"),
-    Need(BuiltIn, &["NF_TABLES_IPV6"], "its table for IPv6"),
-    Need(Required, &["NFT_CT"], "the state of connections"),
-    Need(Required, &["NFT_NAT"], "from a Service's address to a pod's"),
-    Need(Required, &["NFT_MASQ"], "answers that come back the same way"),
-    Need(Required, &["NFT_REJECT"], "Services without a pod"),
-    Need(Required, &["NFT_FIB"], "ports on all of a node's addresses"),
-    Need(Required, &["NFT_NUMGEN"], "the choice of a pod"),
+    Need(Required, &["NF_TABLES"], "nftables rules"),
+    Need(BuiltIn, &["NF_TABLES_IPV4"], "the IPv4 table"),
+    Need(BuiltIn, &["NF_TABLES_IPV6"], "the IPv6 table"),
+    Need(Required, &["NFT_CT"], "connection tracking"),
+    Need(Required, &["NFT_NAT"], "DNAT from Services to pods"),
+    Need(Required, &["NFT_MASQ"], "masquerading"),
+    Need(Required, &["NFT_REJECT"], "rejecting traffic to Services without endpoints"),
+    Need(Required, &["NFT_FIB"], "NodePort Services"),
+    Need(Required, &["NFT_NUMGEN"], "load balancing across endpoints"),
 ];
 
 const IPTABLES: &[Need] = &[
-    Need(Required, &["NFT_COMPAT", "IP_NF_IPTABLES", "IP_NF_IPTABLES_LEGACY"], "its rules"),
-    Need(Required, &["NF_NAT"], "from a Service's address to a pod's"),
+    Need(Required, &["NFT_COMPAT", "IP_NF_IPTABLES", "IP_NF_IPTABLES_LEGACY"], "iptables rules"),
+    Need(Required, &["NF_NAT"], "DNAT from Services to pods"),
     Need(
         Required,
         &["NETFILTER_XT_TARGET_MASQUERADE", "IP_NF_TARGET_MASQUERADE"],
-        "answers that come back the same way",
+        "masquerading",
     ),
-    Need(Required, &["NETFILTER_XT_MARK"], "connections to masquerade"),
-    Need(Required, &["NETFILTER_XT_MATCH_COMMENT"], "the names of Services in rules"),
-    Need(Required, &["NETFILTER_XT_MATCH_ADDRTYPE"], "ports on all of a node's addresses"),
-    Need(Required, &["NETFILTER_XT_MATCH_CONNTRACK"], "the state of connections"),
-    Need(Required, &["NETFILTER_XT_MATCH_STATISTIC"], "the choice of a pod"),
-    Need(Useful, &["NETFILTER_XT_MATCH_RECENT"], "clients that stay with their pod (`sessionAffinity`)"),
+    Need(Required, &["NETFILTER_XT_MARK"], "marking packets for masquerading"),
+    Need(Required, &["NETFILTER_XT_MATCH_COMMENT"], "Service names in rule comments"),
+    Need(Required, &["NETFILTER_XT_MATCH_ADDRTYPE"], "NodePort Services"),
+    Need(Required, &["NETFILTER_XT_MATCH_CONNTRACK"], "connection tracking"),
+    Need(Required, &["NETFILTER_XT_MATCH_STATISTIC"], "load balancing across endpoints"),
+    Need(Useful, &["NETFILTER_XT_MATCH_RECENT"], "session affinity"),
 ];
 
 const IPVS: &[Need] = &[
-    Need(Required, &["IP_VS"], "its table of Services"),
-    Need(Required, &["IP_VS_RR"], "its usual scheduler"),
-    Need(Useful, &["IP_VS_WRR"], "the scheduler wrr"),
-    Need(Useful, &["IP_VS_SH"], "the scheduler sh"),
-    Need(Required, &["IP_VS_NFCT"], "its connections in the connection table"),
-    Need(Required, &["DUMMY"], "the interface kube-ipvs0, which has the Services' addresses"),
-    Need(Required, &["IP_SET"], "its sets of addresses"),
-    Need(Required, &["IP_SET_HASH_IPPORT"], "the same"),
-    Need(Required, &["NETFILTER_XT_SET"], "rules that use them"),
+    Need(Required, &["IP_VS"], "IPVS virtual servers"),
+    Need(Required, &["IP_VS_RR"], "the default scheduler, rr"),
+    Need(Useful, &["IP_VS_WRR"], "the wrr scheduler"),
+    Need(Useful, &["IP_VS_SH"], "the sh scheduler"),
+    Need(Required, &["IP_VS_NFCT"], "connection tracking for IPVS"),
+    Need(Required, &["DUMMY"], "the kube-ipvs0 interface, which holds Service addresses"),
+    Need(Required, &["IP_SET"], "IP sets"),
+    Need(Required, &["IP_SET_HASH_IPPORT"], "IP sets of addresses and ports"),
+    Need(Required, &["NETFILTER_XT_SET"], "matching IP sets in iptables rules"),
 ];
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
-//! An image as the bytes of a disk, for `dd` or a virtual machine: BIOS and UEFI, two slots, and room that the node takes for its data.
+//! Writes a node image as a raw disk image for `dd` or a VM. The disk boots with BIOS or UEFI and has two A/B slots;
+//! the node uses the remaining space for data.
 //!
-//! [`layout`] has every choice and is pure; [`write`] follows it.
+//! [`layout`] computes the partitions without side effects, and [`write`] writes them.
 
 use super::{ARGUMENTS, Bare, fat, grub};
 use crate::{
@@ -22,64 +23,60 @@ use stead_model::{
 };
 use stead_os::gpt::{Guid, Partition, SECTOR, Table};
 
-/// Partitions begin at multiples of it, in bytes: what every drive writes at once fits into it.
+/// Partition alignment in bytes. It is a multiple of the physical block size of any drive.
 const ALIGNMENT: u64 = 1 << 20;
-/// The system partition: the smallest power of two with FAT32, which has room for GRUB and shim ten times.
+/// Size of the EFI system partition: the smallest power of two that allows FAT32, and ten times what GRUB and shim
+/// need.
 const ESP: u64 = 64 << 20;
-/// The spec, a tar: node specs have at most 4 MiB.
+/// Size of the partition for the node spec tar. A node spec is at most 4 MiB.
 const SPEC: u64 = 5 << 20;
-/// The least room for an image: later ones are larger.
+/// Lower bound for the default slot size, which leaves space for larger images later.
 const LEAST_SLOT: u64 = 512 << 20;
 
-/// The largest slot, in bytes; more is a mistake in the unit.
+/// Maximum slot size in bytes. A larger value is almost certainly a unit mistake.
 const MAX_SLOT: u64 = 1 << 41;
 
-/// Additions to the image.
+/// Options for writing a disk image.
 #[derive(Clone, Default)]
 pub struct Options {
-    /// The node's spec, as [`super::spec_tar`] gives it. It has keys. Without one it is written to the partition later.
+    /// The node spec from [`super::spec_tar`], which contains private keys. If absent, write it to its partition later.
     pub spec: Option<Vec<u8>>,
-    /// Arguments of the kernel, besides [`ARGUMENTS`].
+    /// Kernel command-line arguments to add to [`ARGUMENTS`].
     pub arguments: String,
-    /// Room for an image, twice; as much as two of this one need when absent.
+    /// Size of each A/B slot. Defaults to twice the image size, and at least 512 MiB.
     pub slot: Option<Bytes>,
-    /// Whether the boot loaders are those that machines with Secure Boot take.
+    /// Whether to use the signed boot loaders that Secure Boot accepts.
     pub secure_boot: bool,
 }
 
-/// A disk as a value.
+/// The partition layout of a disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Layout {
-    /// Its size.
     pub size: Bytes,
-    /// Its partitions.
     pub partitions: Vec<Place>,
 }
 
-/// Where a partition is.
+/// The position of a partition on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Place {
-    /// Which.
     pub part: Part,
-    /// Where it begins.
     pub start: Bytes,
-    /// Its size.
     pub size: Bytes,
 }
 
-/// The layout for an image of this size.
+/// Computes the layout for an image of the given size.
 ///
 /// # Errors
-/// It does not fit into a slot of the size that was asked for.
+/// Fails if `slot` is smaller than the image or larger than the limit.
 pub fn layout(image: Bytes, slot: Option<Bytes>) -> Result<Layout> {
     let slot = slot.map_or_else(|| image.0.saturating_mul(2).max(LEAST_SLOT), |slot| slot.0);
     if slot < image.0 {
-        let why = format!("{} is too little: the image has {image}", Bytes(slot));
-        return Err(ImageError::input("size of a slot", why));
+        let why = format!("{} is too small for the image, which needs {image}", Bytes(slot));
+        return Err(ImageError::input("slot size", why));
     }
     if slot > MAX_SLOT {
-        let why = format!("{} is more than the limit of {}", Bytes(slot), Bytes(MAX_SLOT));
-        return Err(ImageError::input("size of a slot", why));
+        let why = format!("{} exceeds the limit of {}", Bytes(slot), Bytes(MAX_SLOT));
+        return Err(ImageError::input("slot size", why));
     }
     let sizes = [
         (Part::Bios, ALIGNMENT),
@@ -89,7 +86,7 @@ pub fn layout(image: Bytes, slot: Option<Bytes>) -> Result<Layout> {
         (Part::A, slot.next_multiple_of(ALIGNMENT)),
         (Part::B, slot.next_multiple_of(ALIGNMENT)),
     ];
-    // The first one is the table's.
+    // The first MiB is reserved for the partition table.
     let mut start = ALIGNMENT;
     let mut partitions = Vec::with_capacity(sizes.len());
     for (part, size) in sizes {
@@ -125,29 +122,28 @@ impl Layout {
     }
 }
 
-/// The identifier of a partition on this disk.
+/// Derives a partition's GUID from the disk's GUID.
 fn derived(disk: Guid, part: Part) -> Guid {
     let mut key = Key::new("partition");
     key.part(&disk.0).number(u64::from(part.number()));
     Guid::from_random(key.digest().beginning())
 }
 
-/// What [`write`] made.
+/// A description of the disk image that [`write`] created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Disk {
     /// Digest of the image's manifest.
     pub image: Digest,
-    /// The disk's identifier, as the kernel's command line has it.
+    /// The disk GUID, as it appears on the kernel command line.
     pub id: String,
-    /// Its layout.
     #[serde(flatten)]
     pub layout: Layout,
 }
 
-/// Writes a disk with this image to a new file.
+/// Writes a disk image to a new file.
 ///
 /// # Errors
-/// Something is there, a boot loader is not installed, or the image does not fit.
+/// Fails if `to` exists, a boot loader is not installed, or the image does not fit in a slot.
 pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Result<Disk> {
     refuse_present(to)?;
     let arguments = format!("{ARGUMENTS} {}", options.arguments);
@@ -156,7 +152,7 @@ pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Resul
     let layout = layout(slot.size, options.slot)?;
     let spec = options.spec.as_deref().unwrap_or_default();
     if spec.len() as u64 > SPEC {
-        return Err(ImageError::input("node spec", "is too long"));
+        return Err(ImageError::input("node spec", "too large for its partition"));
     }
     let bios = grub::Bios::link(&store.scratch()?)?;
     let (boot, core) = bios.at(layout.start(Part::Bios) / SECTOR)?;
@@ -214,7 +210,7 @@ pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Resul
     Ok(Disk { image: image.contents.image.clone(), id, layout })
 }
 
-/// Leaves out what is zero: the file has holes there.
+/// Writes `bytes` at offset `at`, skipping all-zero chunks so that the file stays sparse.
 fn write_sparse(file: &File, at: u64, bytes: &[u8]) -> io::Result<()> {
     const PIECE: usize = 64 << 10;
     for (n, piece) in (0..).zip(bytes.chunks(PIECE)) {
@@ -225,10 +221,10 @@ fn write_sparse(file: &File, at: u64, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// What is there may have been used, and have somebody's data.
+/// Fails if `to` exists, because an existing disk image may contain a node's data.
 pub(super) fn refuse_present(to: &Path) -> Result<()> {
     match fs::symlink_metadata(to) {
-        // A mistyped device name would become a file in memory, and look like a written disk.
+        // A mistyped device name would create a regular file in devtmpfs, and the write would appear to succeed.
         Err(_)
             if to
                 .parent()
@@ -237,19 +233,19 @@ pub(super) fn refuse_present(to: &Path) -> Result<()> {
         {
             Err(ImageError::input(
                 to.display().to_string(),
-                "is a device name: choose a new file outside /dev",
+                "this looks like a device name; choose a new file outside /dev",
             ))
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(e) => Err(e).at("look at", to),
+        Err(e) => Err(e).at("stat", to),
         Ok(_) => Err(ImageError::input(
             to.display().to_string(),
-            "exists and is not overwritten: choose a new path with --output",
+            "refusing to overwrite an existing file; choose a new path with --output",
         )),
     }
 }
 
-/// Makes a file under its name once all of it is written.
+/// Creates a file atomically: it appears at `to` only after it has been fully written and synced.
 pub(super) fn new_file(
     to: &Path,
     is_secret: bool,
@@ -261,7 +257,7 @@ pub(super) fn new_file(
         .prefix(".new-")
         .permissions(Permissions::from_mode(mode))
         .tempfile_in(parent)
-        .at("make a file in", parent)?;
+        .at("create a file in", parent)?;
     write(file.as_file_mut()).and_then(|()| file.as_file().sync_all()).at("write", to)?;
     file.persist_noclobber(to).map_err(|e| e.error).at("write", to)?;
     Ok(())
@@ -296,7 +292,7 @@ mod tests {
     #[test]
     fn a_slot_has_room_for_its_image() {
         assert!(
-            layout(Bytes::mib(200), Some(Bytes::mib(100))).unwrap_err().to_string().contains("too little")
+            layout(Bytes::mib(200), Some(Bytes::mib(100))).unwrap_err().to_string().contains("too small")
         );
         assert!(layout(Bytes::mib(200), Some(Bytes(u64::MAX))).is_err());
         assert_eq!(layout(Bytes::mib(400), None).unwrap().partitions[5].size, Bytes::mib(800));
@@ -308,7 +304,7 @@ mod tests {
         let path = dir.path().join("disk.raw");
         new_file(&path, true, |file| file.set_len(10)).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert!(refuse_present(&path).unwrap_err().to_string().contains("not overwritten"));
+        assert!(refuse_present(&path).unwrap_err().to_string().contains("refusing to overwrite"));
         assert!(
             refuse_present(Path::new("/dev/no-such-disk")).unwrap_err().to_string().contains("device name")
         );

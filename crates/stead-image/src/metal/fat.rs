@@ -1,4 +1,4 @@
-//! FAT filesystems with given files, the same bytes each time.
+//! Creates reproducible FAT filesystems in memory.
 
 use crate::error::{IoContext, Result};
 use fatfs::{FileSystem, FormatVolumeOptions, FsOptions, format_volume};
@@ -7,23 +7,23 @@ use std::{
     io::{self, Cursor, Write},
 };
 
-/// Its size and looks.
+/// Parameters for formatting a FAT filesystem.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Form {
-    /// All of it, in bytes.
+    /// Total size in bytes.
     pub size: usize,
-    /// The smallest piece of a file, in bytes. With more than 65,525 of them it is FAT32, as UEFI asks of hard disks.
+    /// Cluster size in bytes. More than 65,525 clusters give FAT32, which UEFI requires on hard disks.
     pub cluster: u32,
-    /// Its name.
+    /// The volume label.
     pub label: [u8; 11],
-    /// Its identifier.
+    /// The volume ID.
     pub id: u32,
 }
 
-/// A filesystem with these files, by their paths.
+/// Returns a filesystem image that contains `files`, given as (path, contents).
 pub(super) fn filesystem(form: Form, files: &[(&str, &[u8])]) -> Result<Vec<u8>> {
     let mut bytes = vec![0; form.size];
-    fill(&mut bytes, form, files).at("make", "a FAT filesystem")?;
+    fill(&mut bytes, form, files).at("create", "a FAT filesystem")?;
     Ok(bytes)
 }
 
@@ -33,10 +33,10 @@ fn fill(bytes: &mut [u8], form: Form, files: &[(&str, &[u8])]) -> io::Result<()>
         .bytes_per_cluster(form.cluster)
         .volume_label(form.label)
         .volume_id(form.id)
-        // Also small ones are on hard disks.
+        // Mark even small filesystems as hard disks, not floppies.
         .drive_num(0x80);
     format_volume(&mut disk, options)?;
-    // Without the crate's feature `chrono`, every time is 1980.
+    // Without the `chrono` feature of fatfs, all timestamps are in 1980.
     let filesystem = FileSystem::new(&mut disk, FsOptions::new())?;
     let root = filesystem.root_dir();
     let mut folders = BTreeSet::new();
@@ -66,7 +66,7 @@ mod tests {
         let long = vec![7; 100_000];
         let files: [(&str, &[u8]); 2] = [("EFI/BOOT/BOOTX64.EFI", &long), ("EFI/debian/grub.cfg", b"boot\n")];
         let mut made = filesystem(form, &files).unwrap();
-        assert!(made == filesystem(form, &files).unwrap(), "it is another one each time");
+        assert!(made == filesystem(form, &files).unwrap(), "the filesystem is not reproducible");
         let mut disk = Cursor::new(&mut made[..]);
         let read = FileSystem::new(&mut disk, FsOptions::new()).unwrap();
         assert_eq!(read.fat_type(), fatfs::FatType::Fat32);
@@ -75,7 +75,7 @@ mod tests {
         assert_eq!(text, "boot\n");
     }
 
-    /// The node changes it without a mount.
+    /// The node edits this file in place without mounting the filesystem.
     #[test]
     fn a_small_file_is_in_one_piece() {
         let form = Form { size: 1 << 20, cluster: 1024, label: *b"STEAD-STATE", id: 7 };

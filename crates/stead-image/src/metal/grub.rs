@@ -1,6 +1,6 @@
-//! GRUB, for BIOS and UEFI: its parts from Debian's packages, where a BIOS finds it, and its configuration.
+//! Prepares GRUB for BIOS and UEFI from the host's Debian packages, and generates its configuration.
 //!
-//! `grub-install` would need a mounted disk. What it does for a BIOS is little: it writes two sector numbers.
+//! `grub-install` needs a mounted disk, so this module does its BIOS work directly by patching two sector numbers.
 
 use crate::{
     error::{ImageError, IoContext, Result},
@@ -13,18 +13,16 @@ use std::{
 };
 use stead_model::metal::{Choice, Contents, Part, Slot};
 
-/// Links GRUB's modules into one program.
 const MKIMAGE: Tool = Tool { name: "grub-mkimage", package: "grub-common" };
-/// GRUB for a BIOS.
 const FOR_BIOS: Parts = Parts { folder: "usr/lib/grub/i386-pc", package: "grub-pc-bin" };
-/// GRUB for UEFI with all modules in it, as Debian makes it.
+/// Debian's monolithic GRUB for UEFI, which includes all modules.
 const FOR_UEFI: Parts = Parts { folder: "usr/lib/grub/x86_64-efi/monolithic", package: "grub-efi-amd64-bin" };
-/// The same, signed by Debian.
+/// GRUB for UEFI, signed by Debian.
 const SIGNED: Parts = Parts { folder: "usr/lib/grub/x86_64-efi-signed", package: "grub-efi-amd64-signed" };
-/// Starts it on machines with Secure Boot: signed by Microsoft.
+/// The Microsoft-signed shim that loads GRUB under Secure Boot.
 const SHIM: Parts = Parts { folder: "usr/lib/shim", package: "shim-signed" };
 
-/// Modules of GRUB for a BIOS; that for UEFI has all.
+/// Modules to link into GRUB for BIOS. The UEFI build already includes them.
 const MODULES: [&str; 21] = [
     "biosdisk",
     "configfile",
@@ -49,19 +47,20 @@ const MODULES: [&str; 21] = [
     "test",
 ];
 
-/// The folder of its configuration that is built into Debian's GRUB for UEFI.
+/// The configuration directory that is compiled into Debian's GRUB for UEFI.
 pub(super) const FOLDER: &str = "EFI/debian";
 
-/// Where the first sector has the number of the one that goes on (`GRUB_BOOT_MACHINE_KERNEL_SECTOR`).
+/// Offset in the boot sector of the core image's sector number (`GRUB_BOOT_MACHINE_KERNEL_SECTOR`).
 const NEXT_SECTOR: usize = 0x5c;
-/// Where it looks whether the BIOS has said which disk this is, which some get wrong (`GRUB_BOOT_MACHINE_DRIVE_CHECK`).
+/// Offset in the boot sector of the workaround for BIOSes that pass a wrong drive number
+/// (`GRUB_BOOT_MACHINE_DRIVE_CHECK`).
 const DRIVE_CHECK: usize = 0x66;
-/// Where the disk's identifier and its partition table begin: not GRUB's.
+/// Size of the boot code in the MBR. The disk signature and the partition table follow it.
 pub(super) const BOOT_CODE: usize = 0x1b8;
-/// Where the first sector of GRUB's core has the number of the next one, the beginning of the last entry of a list.
+/// Offset of the blocklist entry in the core image's first sector, which locates the rest of the core image.
 const REST_SECTOR: usize = 512 - 12;
 
-/// Files of a package.
+/// A directory of boot loader files, and the Debian package that installs it.
 #[derive(Debug, Clone, Copy)]
 struct Parts {
     folder: &'static str,
@@ -84,32 +83,33 @@ impl Parts {
     }
 }
 
-/// GRUB for a BIOS.
+/// GRUB for BIOS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Bios {
-    /// The first sector of a disk, as far as it is not the partition table's.
+    /// The boot sector (`boot.img`).
     boot: Vec<u8>,
-    /// What it loads: whole sectors, one after the other.
+    /// The core image, which the boot sector loads from consecutive sectors.
     core: Vec<u8>,
 }
 
 impl Bios {
-    /// Links it. Its configuration is on the system partition of the disk that it was loaded from.
+    /// Builds the core image. It reads its configuration from the EFI system partition of the disk it was loaded from.
     pub(super) fn link(scratch: &Scratch) -> Result<Self> {
         let prefix = format!("(,gpt{})/{FOLDER}", Part::Esp.number());
         let core = mkimage(scratch, "i386-pc", &prefix)?;
         Ok(Self { boot: FOR_BIOS.read("boot.img")?, core })
     }
 
-    /// Its bytes for a disk on which the core begins at this sector: the first [`BOOT_CODE`] bytes of the disk, and the core.
+    /// Patches GRUB for a core image that starts at `sector`. Returns the first [`BOOT_CODE`] bytes of the disk, and
+    /// the core image.
     pub(super) fn at(mut self, sector: u64) -> Result<(Vec<u8>, Vec<u8>)> {
         if self.boot.len() != 512 || self.core.len() < 1024 {
             return Err(ImageError::Damaged {
-                what: "the installed GRUB for a BIOS has an unknown form".to_owned(),
+                what: "the installed GRUB for BIOS has an unexpected format".to_owned(),
             });
         }
         self.boot[NEXT_SECTOR..NEXT_SECTOR + 8].copy_from_slice(&sector.to_le_bytes());
-        // Two instructions that do nothing, instead of a jump: hard disks are what they are.
+        // Replace the jump with two NOPs to enable the drive check, as grub-bios-setup does for hard disks.
         self.boot[DRIVE_CHECK..DRIVE_CHECK + 2].fill(0x90);
         self.boot.truncate(BOOT_CODE);
         self.core[REST_SECTOR..REST_SECTOR + 8].copy_from_slice(&(sector + 1).to_le_bytes());
@@ -118,26 +118,27 @@ impl Bios {
     }
 }
 
-/// GRUB for a CD, which a BIOS loads whole.
+/// Builds the El Torito image that a BIOS loads from a CD.
 pub(super) fn for_cd(scratch: &Scratch) -> Result<Vec<u8>> {
     mkimage(scratch, "i386-pc-eltorito", &format!("/{FOLDER}"))
 }
 
-/// The first sector that makes a CD's bytes boot from a USB stick.
+/// Returns the path of the boot sector that lets an ISO image boot from a USB stick.
 pub(super) fn hybrid() -> PathBuf {
     FOR_BIOS.folder().join("boot_hybrid.img")
 }
 
 fn mkimage(scratch: &Scratch, format: &str, prefix: &str) -> Result<Vec<u8>> {
     let out = scratch.path(&format!("{format}.img"));
-    // Also shows that the package is there.
+    // Check that grub-pc-bin is installed.
     FOR_BIOS.read("kernel.img")?;
     let program = MKIMAGE.program().arg("-d").arg(FOR_BIOS.folder()).args(["-O", format, "-p", prefix, "-o"]);
     tools::output(&program.arg(&out).args(MODULES))?;
     fs::read(&out).at("read", out)
 }
 
-/// Programs for UEFI by their paths on the system partition. With `secure_boot` those that Microsoft and Debian have signed.
+/// Returns the UEFI executables with their paths on the EFI system partition. With `secure_boot`, these are the signed
+/// shim and GRUB.
 pub(super) fn for_uefi(secure_boot: bool) -> Result<Vec<(&'static str, Vec<u8>)>> {
     if !secure_boot {
         return Ok(vec![("EFI/BOOT/BOOTX64.EFI", FOR_UEFI.read("grubx64.efi")?)]);
@@ -149,7 +150,8 @@ pub(super) fn for_uefi(secure_boot: bool) -> Result<Vec<(&'static str, Vec<u8>)>
     ])
 }
 
-/// The configuration of a disk: which slot boots. `id` is the disk's, as in [`stead_model::metal::Carrier::Disk`].
+/// Returns the grub.cfg for a disk, which selects the A/B slot to boot. `id` is the disk ID used in
+/// [`stead_model::metal::Carrier::Disk`].
 pub(super) fn disk_config(id: &str, arguments: &str) -> String {
     let (state, a, b) = (Part::State.number(), Slot::A.part().number(), Slot::B.part().number());
     let file = Choice::FILE;
@@ -189,7 +191,7 @@ done
     )
 }
 
-/// The configuration of a medium.
+/// Returns the grub.cfg for an ISO image.
 pub(super) fn medium_config(arguments: &str) -> String {
     format!(
         r#"# Made by Stead.
@@ -205,11 +207,11 @@ boot
     )
 }
 
-/// Whether arguments of a kernel can stand in a configuration: GRUB would read some characters as its own.
+/// Rejects kernel arguments with characters that GRUB's script parser would interpret.
 pub(super) fn check_arguments(arguments: &str) -> Result<()> {
     match arguments.chars().find(|c| !c.is_ascii_graphic() && *c != ' ' || "\"\\$'`;{}".contains(*c)) {
         None => Ok(()),
-        Some(c) => Err(ImageError::input("kernel arguments", format!("{c:?} cannot be passed on by GRUB"))),
+        Some(c) => Err(ImageError::input("kernel arguments", format!("GRUB cannot pass the character {c:?} to the kernel"))),
     }
 }
 
@@ -218,7 +220,7 @@ mod tests {
     use super::*;
     use stead_model::metal::Carrier;
 
-    /// As `grub-bios-setup` leaves them.
+    /// The expected bytes are those that `grub-bios-setup` writes.
     #[test]
     fn a_bios_finds_the_core_and_its_rest() {
         let bios = Bios { boot: vec![1; 512], core: vec![2; 1300] };
@@ -227,7 +229,7 @@ mod tests {
         assert_eq!(boot[0x5c..0x64], 2048u64.to_le_bytes());
         assert_eq!(boot[0x65..0x69], [1, 0x90, 0x90, 1]);
         assert_eq!((core.len(), &core[500..508]), (1536, &2049u64.to_le_bytes()[..]));
-        // How many sectors there are, and where they go: known to grub-mkimage.
+        // The sector count and load address come from grub-mkimage and must not change.
         assert_eq!((core[499], core[508]), (2, 2));
         assert!(Bios { boot: Vec::new(), ..bios }.at(1).is_err());
     }
@@ -245,7 +247,7 @@ mod tests {
         ] {
             assert!(text.lines().any(|l| l == line), "no {line} in\n{text}");
         }
-        // What GRUB makes of it is what the node reads.
+        // The node must be able to parse the argument that GRUB generates.
         let carrier = text.lines().find_map(|l| l.trim().strip_prefix("set carrier=")).unwrap();
         let carrier = carrier.trim_matches('"').replace("$slot", "b");
         let expected = Carrier::Disk { slot: Slot::B, id: id.into() };

@@ -1,4 +1,5 @@
-//! An image as the bytes of a CD, which boot from a USB stick, too: BIOS and UEFI. Nothing on it changes, so there are no slots.
+//! Writes a node image as a hybrid ISO that boots from a CD or USB stick, with BIOS or UEFI. The medium is read-only,
+//! so it has no A/B slots.
 
 use super::{
     ARGUMENTS, Bare, disk,
@@ -20,28 +21,27 @@ use std::{
 use stead_model::metal::Contents;
 use stead_os::Program;
 
-/// Writes filesystems of CDs.
 const XORRISO: Tool = Tool { name: "xorriso", package: "xorriso" };
-/// The filesystem with what UEFI starts: at most 32 MiB, which a CD's catalog can say.
+/// Size of the EFI boot filesystem. The El Torito catalog can describe at most 32 MiB.
 const EFI_BYTES: usize = 16 << 20;
-/// [`EPOCH`] as xorriso reads it, with hundredths of seconds.
+/// [`EPOCH`] in xorriso's format, which includes hundredths of a second.
 const DATE: &str = "2025010100000000";
 
-/// Additions to the image.
+/// Options for writing an ISO image.
 #[derive(Clone, Default)]
 pub struct Options {
-    /// The node's spec, as [`super::spec_tar`] gives it. It has keys. Without one the node does not start.
+    /// The node spec from [`super::spec_tar`], which contains private keys. The node does not start without one.
     pub spec: Option<Vec<u8>>,
-    /// Arguments of the kernel, besides [`ARGUMENTS`].
+    /// Kernel command-line arguments to add to [`ARGUMENTS`].
     pub arguments: String,
-    /// Whether the boot loaders are those that machines with Secure Boot take.
+    /// Whether to use the signed boot loaders that Secure Boot accepts.
     pub secure_boot: bool,
 }
 
-/// Writes a medium with this image to a new file.
+/// Writes an ISO image to a new file.
 ///
 /// # Errors
-/// Something is there, or a program is not installed.
+/// Fails if `to` exists or a required tool is not installed.
 pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Result<()> {
     disk::refuse_present(to)?;
     let arguments = format!("{ARGUMENTS} {}", options.arguments);
@@ -57,7 +57,7 @@ pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Resul
     let config = grub::medium_config(&arguments);
     let config_path = format!("{}/grub.cfg", grub::FOLDER);
     let programs = grub::for_uefi(options.secure_boot)?;
-    // Firmware that starts from a USB stick looks for the configuration here.
+    // When booting from a USB stick, GRUB reads its configuration from the EFI filesystem.
     let mut for_uefi: Vec<(&str, &[u8])> = programs.iter().map(|(name, bytes)| (*name, &bytes[..])).collect();
     for_uefi.push((&config_path, config.as_bytes()));
     let form = Form { size: EFI_BYTES, cluster: 2048, label: *b"STEAD-EFI  ", id: EPOCH as u32 };
@@ -78,7 +78,7 @@ pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Resul
     disk::new_file(to, options.spec.is_some(), |file| io::copy(&mut File::open(&out)?, file).map(drop))
 }
 
-/// As `grub-mkrescue` calls it.
+/// Returns the xorriso command, with the options that `grub-mkrescue` uses.
 fn program(files: &[(String, PathBuf)], out: &Path) -> Program {
     let grafted = files.iter().map(|(place, path)| {
         let mut graft = OsString::from(format!("/{place}="));

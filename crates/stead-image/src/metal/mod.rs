@@ -1,7 +1,8 @@
-//! Images for bare machines: as a disk ([`disk`]), a CD or USB stick ([`iso`]), and over the network ([`pxe`]).
+//! Writes boot media for bare-metal machines: a disk image ([`disk`]), an ISO for CD or USB ([`iso`]), or network boot
+//! files ([`pxe`]).
 //!
-//! All three have the same files ([`Bare`]); `docs/metal.md` has the layout of a disk. Written without root, mounts and loop
-//! devices, and from the same image always the same bytes. Does not know what runs on the machines: a node's spec is given.
+//! All three contain the same files ([`BootImage`]). They are reproducible and are written without root, mounts or loop
+//! devices. The caller supplies the node spec. See `docs/metal.md` for the disk layout.
 
 pub mod disk;
 mod fat;
@@ -31,45 +32,48 @@ use stead_model::{
     node::{NodeSpec, VmBoot},
 };
 
-/// The architecture whose boot loaders are known here.
+/// The only architecture with boot loader support.
 const ARCHITECTURE: &str = "amd64";
-/// What GRUB does to start an image: `$at` is where its files are, `$carrier` what the kernel is told of that, `$arguments` the
-/// machine's own.
+/// The GRUB script that boots an image. `$at` is the directory with the image's files, `$carrier` identifies that
+/// location to the node, and `$arguments` holds the machine's kernel arguments.
 const BOOT_SCRIPT: &str = "linux $at/kernel stead.image=$carrier $arguments\ninitrd $at/initrd\n";
-/// Arguments of the kernel that every bare machine gets. After a panic it boots again, and so falls back to an image that was well;
-/// `gpt` lets the kernel use the second copy of a partition table whose first one a power cut has damaged.
+/// Kernel arguments for every bare-metal machine.
+///
+/// `panic=10` reboots after a panic, which rolls back to the last good slot. `gpt` lets the kernel use the backup GPT
+/// if a power failure corrupted the primary one.
 pub const ARGUMENTS: &str = "panic=10 gpt";
-/// The console, unless somebody asks for another one.
+/// The default console arguments.
 pub const CONSOLES: &str = "console=ttyS0,115200 console=tty0";
 
-/// An image as bare machines boot it.
+/// The files that a bare-metal machine needs to boot an image.
 #[derive(Debug)]
 pub struct Bare {
-    /// What it is.
+    /// The metadata that is stored with the files.
     pub contents: Contents,
-    /// Its files by name: kernel, initrd and layers.
+    /// The kernel, the initrd and the layers, as (name, path in the store).
     pub files: Vec<(String, PathBuf)>,
-    /// As long as this lives, the store keeps the files.
+    /// A shared store lock that protects the files from garbage collection.
     _shared: File,
 }
 
 impl Bare {
-    /// The image with this name, with an initrd for bare machines, which is made if the store lacks it. `overlays` are layers that lie
-    /// over its own.
+    /// Loads an image and builds its bare-metal initrd unless that is cached. `overlays` are added on top of the
+    /// image's layers.
     ///
     /// # Errors
-    /// The store lacks the image, or a bare machine cannot boot it.
+    /// Fails if the image does not exist or cannot boot on bare metal.
     pub fn of(store: &Store, name: &ImageName, overlays: &[Digest]) -> Result<Self> {
         let shared = store.share()?;
         let (image, manifest) = store.manifest(name)?;
         let unfit = |why: &str| ImageError::input(format!("image {name}"), why);
-        let boot = manifest.boot.as_ref().ok_or_else(|| unfit("is not for nodes: it cannot boot"))?;
+        let boot = manifest.boot.as_ref().ok_or_else(|| unfit("not a node image, so it cannot boot"))?;
         let kernel = boot.bzimage.as_ref().ok_or_else(|| {
-            unfit("has no kernel for boot loaders: give its recipe one, such as `kernel: {package: linux-image-amd64}`")
+            unfit("no kernel that a boot loader can start; add one to the recipe, for example `kernel: {package: \
+             linux-image-amd64}`")
         })?;
         if manifest.architecture != ARCHITECTURE {
             return Err(unfit(&format!(
-                "is for {}, and boot loaders are known for {ARCHITECTURE} only",
+                "built for {}, but boot media are supported only for {ARCHITECTURE}",
                 manifest.architecture
             )));
         }
@@ -90,10 +94,7 @@ impl Bare {
         Ok(Self { contents, files, _shared: shared })
     }
 
-    /// The file with this name.
-    ///
-    /// # Errors
-    /// The file is missing, which is a defect.
+    /// Returns the path of the named file. Every name that Stead requests exists, so an error indicates a bug.
     pub fn file(&self, name: &str) -> Result<&Path> {
         let found = self.files.iter().find(|(own, _)| own == name).map(|(_, path)| path.as_path());
         found.ok_or_else(|| ImageError::Damaged {
@@ -101,21 +102,18 @@ impl Bare {
         })
     }
 
-    /// The layers, lowest first.
+    /// Returns the layers, lowest first.
     pub fn layers(&self) -> impl Iterator<Item = &(String, PathBuf)> {
         self.files.iter().skip(2)
     }
 
-    /// The texts that are beside its files in a slot or on a medium.
+    /// Returns the generated text files that accompany the image in a slot or on an ISO.
     fn texts(&self) -> [(&'static str, String); 2] {
         let contents = serde_json::to_string(&self.contents).expect("plain data");
         [("boot.cfg", BOOT_SCRIPT.to_owned()), (Contents::FILE, contents + "\n")]
     }
 
-    /// The whole as one file: what a slot of a disk has.
-    ///
-    /// # Errors
-    /// It cannot be packed.
+    /// Packs all files into the squashfs that is written to an A/B slot. The result is cached.
     pub fn slot(&self, store: &Store) -> Result<Artifact> {
         let mut key = Key::new("slot 1");
         for (name, text) in self.texts() {
@@ -139,7 +137,7 @@ impl Bare {
             }
             for (name, path) in &self.files {
                 let mut file = File::open(path).at("open", path)?;
-                let length = file.metadata().at("look at", path)?.len();
+                let length = file.metadata().at("stat", path)?.len();
                 sink.put(&entry(name, length), &mut file).at("pack", path)?;
             }
             Ok(())
@@ -149,7 +147,7 @@ impl Bare {
     }
 }
 
-/// The image's initrd, and behind it drivers for the disks of bare machines: the kernel unpacks one over the other.
+/// Returns the image's initrd with an archive of bare-metal storage drivers appended. The kernel unpacks both.
 fn initrd_of(store: &Store, manifest: &Manifest) -> Result<Artifact> {
     let damaged = |what: &str| ImageError::Damaged { what: format!("image {} has no {what}", manifest.name) };
     let boot = manifest.boot.as_ref().ok_or_else(|| damaged("initrd"))?;
@@ -174,29 +172,25 @@ fn initrd_of(store: &Store, manifest: &Manifest) -> Result<Artifact> {
     Ok(made)
 }
 
-/// The largest file of a user's that is read whole, in bytes.
+/// Size limit for a node spec file.
 const MAX_FILE_BYTES: u64 = stead_model::text::MAX_TEXT_BYTES as u64;
 
-/// A node's spec, and the same as the tar that a spec drive, the partition for it and the initrd have.
-///
-/// # Errors
-/// The file cannot be read, or is not a node spec.
+/// Reads and validates a node spec. Also returns it as the tar used on a spec drive, in the spec partition and in an
+/// initrd.
 pub fn spec_tar(path: &Path) -> Result<(NodeSpec, Vec<u8>)> {
     let shown = path.display().to_string();
     let text = stead_files::input::read_text(path, MAX_FILE_BYTES)
-        .map_err(|e| ImageError::input(&shown, format!("cannot be read: {e}")))?;
+        .map_err(|e| ImageError::input(&shown, format!("cannot read the file: {e}")))?;
     let spec =
         check::spec_from_json(&shown, &text).map_err(|e| ImageError::input("node spec", e.to_string()))?;
     Ok((spec, tar_of("node.json", &text)))
 }
 
-/// The extension of the file beside a node spec that has the node's own kernel arguments.
+/// Extension of the file next to a node spec that holds the node's kernel arguments.
 pub const CMDLINE_EXTENSION: &str = "cmdline";
 
-/// The kernel arguments stored beside a node spec: `node.cmdline` for `node.json`. Empty if there is no such file.
-///
-/// # Errors
-/// The file cannot be read, or has invalid arguments.
+/// Reads and validates the kernel arguments stored next to a node spec (`node.cmdline` for `node.json`). Returns an
+/// empty string if there is no such file.
 pub fn spec_arguments(spec: &Path) -> Result<String> {
     let path = spec.with_extension(CMDLINE_EXTENSION);
     let invalid = |why: String| ImageError::input(path.display().to_string(), why);
@@ -205,7 +199,7 @@ pub fn spec_arguments(spec: &Path) -> Result<String> {
         .and_then(|file| file.take(2 * cmdline::MAX_BYTES as u64).read_to_string(&mut text))
     {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-            return Err(invalid(format!("cannot be read: {e}")));
+            return Err(invalid(format!("cannot read the file: {e}")));
         }
         _ => {}
     }
@@ -219,7 +213,7 @@ pub fn join_arguments(lists: &[&str]) -> String {
     lists.iter().filter(|list| !list.is_empty()).copied().collect::<Vec<_>>().join(" ")
 }
 
-/// A tar with one private file.
+/// Returns a tar that contains one file with mode 0600.
 fn tar_of(name: &str, text: &str) -> Vec<u8> {
     let mut tar = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_ustar();
@@ -227,11 +221,11 @@ fn tar_of(name: &str, text: &str) -> Vec<u8> {
     header.set_mode(0o600);
     header.set_mtime(squashfs::EPOCH);
     let written = tar.append_data(&mut header, name, text.as_bytes());
-    // Into memory, under a short name: nothing can fail.
+    // Writing a short name to an in-memory buffer cannot fail.
     written.and_then(|()| tar.into_inner()).unwrap_or_default()
 }
 
-/// Files as an archive that the kernel unpacks over an initrd, padded for another one behind it.
+/// Packs files into a cpio archive to append to an initrd. It is padded so that another archive can follow.
 pub fn initrd_part(files: Vec<(String, Vec<u8>)>) -> Vec<u8> {
     let mut archive = Archive::default();
     for (name, bytes) in files {

@@ -1,5 +1,6 @@
-//! An image as machines get it over the network: a script for iPXE, a kernel, and an initrd with all layers in it. There is nothing
-//! else to reach then: the node needs neither its disks nor the network for its root.
+//! Prepares a node image for network boot: an iPXE script, a kernel, and an initrd that contains all layers.
+//!
+//! Once the initrd is loaded, the node needs neither a disk nor the network for its root filesystem.
 
 use super::{ARGUMENTS, Bare, disk, initrd_part};
 use crate::{
@@ -14,17 +15,16 @@ use std::{
 };
 use stead_model::metal::{Carrier, Contents, Lease, cmdline};
 
-/// A part of an initrd.
+/// A chunk of an initrd that is streamed rather than built in memory.
 #[derive(Debug)]
 pub enum Piece {
-    /// These bytes.
     Bytes(Vec<u8>),
-    /// All of an open file, which has so many bytes.
+    /// An open file and its size.
     File(File, u64),
 }
 
 impl Piece {
-    /// Its size, in bytes.
+    /// Returns the size in bytes.
     pub fn size(&self) -> u64 {
         match self {
             Self::Bytes(bytes) => bytes.len() as u64,
@@ -34,15 +34,15 @@ impl Piece {
 
     fn of(path: &Path) -> Result<Self> {
         let file = File::open(path).at("open", path)?;
-        let size = file.metadata().at("look at", path)?.len();
+        let size = file.metadata().at("stat", path)?.len();
         Ok(Self::File(file, size))
     }
 }
 
-/// The initrd with everything that is in an image, in pieces; archives may follow.
+/// Returns the chunks of an initrd that contains the entire image. The caller may append more cpio archives.
 ///
 /// # Errors
-/// A file cannot be opened, or is too large for an initrd.
+/// Fails if a file cannot be opened or a layer exceeds the 4 GiB limit of cpio.
 pub fn initrd(image: &Bare) -> Result<Vec<Piece>> {
     let mut pieces = vec![Piece::of(image.file("initrd")?)?];
     let padding = |size: u64| Piece::Bytes(vec![0; (size.next_multiple_of(4) - size) as usize]);
@@ -54,7 +54,7 @@ pub fn initrd(image: &Bare) -> Result<Vec<Piece>> {
     for (name, path) in image.layers() {
         let layer = Piece::of(path)?;
         let size = u32::try_from(layer.size()).map_err(|_| {
-            ImageError::input(format!("layer {name}"), "has more than 4 GiB: an initrd cannot have it")
+            ImageError::input(format!("layer {name}"), "larger than 4 GiB, which is the limit for a file in an initrd")
         })?;
         pieces.push(Piece::Bytes(cpio::before_file(name, 0o400, size)));
         let behind = padding(layer.size());
@@ -64,12 +64,12 @@ pub fn initrd(image: &Bare) -> Result<Vec<Piece>> {
     Ok(pieces)
 }
 
-/// The arguments of a kernel that came by iPXE, which fills in the address that it has.
+/// Returns the kernel command line for an iPXE boot. iPXE substitutes the address from its DHCP lease.
 pub fn kernel_arguments(arguments: &str) -> String {
     format!("initrd=initrd {} {} {ARGUMENTS} {arguments}", Carrier::Memory.argument(), Lease::FOR_IPXE)
 }
 
-/// A script that loads kernel and initrd from these addresses, which may be relative to its own.
+/// Returns an iPXE script that boots the kernel and initrd at the given URLs, which may be relative to the script.
 pub fn script(kernel: &str, initrd: &str, arguments: &str) -> String {
     let arguments = kernel_arguments(arguments);
     format!(
@@ -78,32 +78,30 @@ pub fn script(kernel: &str, initrd: &str, arguments: &str) -> String {
     )
 }
 
-/// Additions to the image.
+/// Options for writing network boot files.
 #[derive(Clone, Default)]
 pub struct Options {
-    /// The node's spec, as [`super::spec_tar`] gives it: for one machine, in a network where everybody may have its keys.
+    /// The node spec from [`super::spec_tar`]. It is for a single machine, and anyone on the network can download its
+    /// private keys.
     pub spec: Option<Vec<u8>>,
-    /// Arguments of the kernel, besides [`ARGUMENTS`].
+    /// Kernel command-line arguments to add to [`ARGUMENTS`].
     pub arguments: String,
 }
 
-/// Writes a new folder for any web server: `boot.ipxe`, `kernel` and `initrd`.
-///
-/// # Errors
-/// Something is there, or a file cannot be written.
+/// Writes `boot.ipxe`, `kernel` and `initrd` to a new directory that any web server can serve. Fails if `to` exists.
 pub fn write(image: &Bare, options: &Options, to: &Path) -> Result<()> {
     disk::refuse_present(to)?;
     cmdline::check(&options.arguments).map_err(|e| ImageError::input("boot.ipxe", e.to_string()))?;
     let parent = to.parent().unwrap_or(Path::new("/"));
     let beside =
-        tempfile::Builder::new().prefix(".new-").tempdir_in(parent).at("make a folder in", parent)?;
+        tempfile::Builder::new().prefix(".new-").tempdir_in(parent).at("create a directory in", parent)?;
     let at = |name: &str| beside.path().join(name);
     fs::copy(image.file("kernel")?, at("kernel")).at("write", at("kernel"))?;
     let mut pieces = initrd(image)?;
     if let Some(spec) = &options.spec {
         pieces.push(Piece::Bytes(initrd_part(vec![(Contents::SPEC.to_owned(), spec.clone())])));
     }
-    let mut whole = File::create(at("initrd")).at("make", at("initrd"))?;
+    let mut whole = File::create(at("initrd")).at("create", at("initrd"))?;
     for piece in pieces {
         match piece {
             Piece::Bytes(bytes) => whole.write_all(&bytes),
@@ -119,8 +117,8 @@ pub fn write(image: &Bare, options: &Options, to: &Path) -> Result<()> {
     for name in ["kernel", "initrd", "boot.ipxe"] {
         File::open(at(name)).and_then(|file| file.sync_all()).at("write", at(name))?;
     }
-    fs::rename(beside.path(), to).at("make", to)?;
-    // It has moved: there is nothing to remove.
+    fs::rename(beside.path(), to).at("create", to)?;
+    // The directory has been renamed, so disable its cleanup.
     let _ = beside.keep();
     Ok(())
 }

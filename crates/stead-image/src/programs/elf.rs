@@ -1,23 +1,23 @@
-//! Which processor and which interpreter a program needs. Pure over its bytes.
+//! Detects the architecture and interpreter of an executable from its bytes.
 
-/// What a file is to the kernel.
+/// The format of an executable file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Program {
-    /// ELF, for this processor.
+    /// A 64-bit little-endian ELF file.
     Elf {
-        /// The architecture as Rust names it; `None` for one that Stead does not run on.
+        /// The architecture in Rust's naming, or `None` if Stead does not support it.
         architecture: Option<&'static str>,
-        /// The loader that the kernel starts; `None` for a static program.
+        /// The dynamic loader, or `None` for a static executable.
         interpreter: Option<String>,
     },
-    /// A script and its interpreter.
+    /// A script, with the interpreter from its `#!` line.
     Script(String),
-    /// Not a program.
+    /// Not a recognized executable.
     Other,
 }
 
 impl Program {
-    /// The path that must be there for it to run.
+    /// Returns the interpreter that must exist for the file to run.
     pub fn interpreter(&self) -> Option<&str> {
         match self {
             Self::Elf { interpreter, .. } => interpreter.as_deref(),
@@ -27,16 +27,16 @@ impl Program {
     }
 }
 
-/// The kernel reads no more of a script's first line.
+/// The kernel reads at most this much of a `#!` line.
 const MAX_FIRST_LINE_BYTES: usize = 255;
-/// Paths are no longer on Linux.
+/// Linux's `PATH_MAX`, without the terminating NUL.
 const MAX_PATH_BYTES: usize = 4095;
 
 const PT_INTERP: u64 = 3;
 const EM_X86_64: u64 = 62;
 const EM_AARCH64: u64 = 183;
 
-/// Looks at a program. 64-bit little-endian ELF is understood.
+/// Identifies a script or a 64-bit little-endian ELF file.
 pub fn program(bytes: &[u8]) -> Program {
     if let Some(rest) = bytes.strip_prefix(b"#!") {
         let line = &rest[..rest.len().min(MAX_FIRST_LINE_BYTES)];
@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(program(b"#! /bin/sh -e\nx"), Program::Script("/bin/sh".into()));
         assert_eq!(program(b"#!sh"), Program::Other);
         assert_eq!(program(b"text"), Program::Other);
-        // This test's own program is static, as all of Stead's are; the system's shell is not.
+        // The test binary is statically linked, and the system shell is dynamically linked.
         let own = std::fs::read(std::env::current_exe().unwrap()).unwrap();
         let Program::Elf { architecture, .. } = program(&own) else { panic!("not ELF") };
         assert_eq!(architecture, Some(std::env::consts::ARCH));

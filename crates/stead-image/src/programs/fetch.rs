@@ -1,4 +1,4 @@
-//! Downloads by curl: its invocation as a value; its output is bounded and hashed on the way to the disk.
+//! Downloads files with curl, enforcing a size limit and hashing the data as it is written.
 
 use crate::{
     digest::HashWriter,
@@ -13,21 +13,20 @@ use std::{
 use stead_model::{Bytes, Digest};
 use stead_os::Program;
 
-/// The largest file that is downloaded. Releases of Kubernetes with all its programs have 0.5 GiB.
+/// Size limit for a download. A full Kubernetes release is about 0.5 GiB.
 pub const MAX_BYTES: u64 = 4 << 30;
-/// Release pages redirect once or twice.
+/// Release URLs typically redirect once or twice.
 const MAX_REDIRECTS: &str = "5";
-/// A server that does not answer within this is down.
 const CONNECT_TIMEOUT_S: &str = "30";
-/// Gives up after a minute with less than a kilobyte a second.
+/// Aborts a transfer that stays below 1 KiB/s for a minute.
 const STALL: [&str; 4] = ["--speed-limit", "1024", "--speed-time", "60"];
-/// Progress is reported after this many bytes.
+/// Interval between progress messages, in bytes.
 const NOTE_EVERY_BYTES: u64 = 4 << 20;
 
-/// curl writing what is at `url` to standard output.
+/// Returns the curl command that writes `url` to stdout.
 pub fn invocation(url: &str) -> Program {
     let args = [
-        // No configuration of the user's.
+        // Ignore the user's .curlrc.
         "--disable",
         "--silent",
         "--show-error",
@@ -46,10 +45,10 @@ pub fn invocation(url: &str) -> Program {
     CURL.program().args(args).args(STALL).args(["--url", url])
 }
 
-/// Writes the output of `run`, at most `limit` bytes, to `to` and compares its digest.
+/// Writes at most `limit` bytes of the output of `run` to `to`, and verifies the digest.
 ///
 /// # Errors
-/// [`ImageError::Download`]; [`ImageError::Input`] if the digest is another.
+/// Returns [`ImageError::Download`] if curl fails, and [`ImageError::Input`] if the size or digest is wrong.
 pub fn download(
     stopper: &Stopper,
     run: &Program,
@@ -59,7 +58,7 @@ pub fn download(
     to: &Path,
     mut note: impl FnMut(&str),
 ) -> Result<()> {
-    let mut file = HashWriter::new(File::create(to).at("make", to)?);
+    let mut file = HashWriter::new(File::create(to).at("create", to)?);
     let (mut len, mut noted) = (0u64, 0u64);
     let read = |mut stdout: std::process::ChildStdout| {
         let mut buf = vec![0; 256 << 10];
@@ -75,13 +74,13 @@ pub fn download(
             file.write_all(&buf[..n]).at("write", to)?;
             if len - noted >= NOTE_EVERY_BYTES {
                 noted = len;
-                note(&format!("{} of {url}", Bytes(len >> 20 << 20)));
+                note(&format!("downloaded {} of {url}", Bytes(len >> 20 << 20)));
             }
         }
     };
     let (status, said) = stopper.run(run, read, |_| ())?;
     if len > limit {
-        return Err(ImageError::input(url, format!("has more than {} bytes", limit)));
+        return Err(ImageError::input(url, format!("the download exceeds the limit of {} bytes", limit)));
     }
     if !status.success() {
         return Err(explain(url, status.code(), &String::from_utf8_lossy(&said)));
@@ -89,7 +88,7 @@ pub fn download(
     let (_, found, len) = file.finish();
     if found != *sha256 {
         let why = format!(
-            "its {len} bytes have the SHA-256 {}, not {} as the recipe says",
+            "checksum mismatch: the download ({len} bytes) has SHA-256 {}, but the recipe specifies {}",
             found.hex(),
             sha256.hex()
         );
@@ -98,7 +97,7 @@ pub fn download(
     Ok(())
 }
 
-/// What a failure of curl means.
+/// Converts curl's exit code and stderr into an error.
 fn explain(url: &str, code: Option<i32>, said: &str) -> ImageError {
     const HTTP_ERROR: i32 = 22;
     const PROTOCOL: i32 = 1;
@@ -106,9 +105,9 @@ fn explain(url: &str, code: Option<i32>, said: &str) -> ImageError {
     let detail = line.split_once(") ").map_or(line, |(_, words)| words).trim();
     let gone = ["404", "410"].iter().any(|status| detail.ends_with(status));
     let detail = match code {
-        None => "curl was ended by a signal".to_owned(),
-        Some(PROTOCOL) => format!("it leads to an address that is not https ({detail})"),
-        Some(code) if detail.is_empty() => format!("curl failed with {code}"),
+        None => "curl was killed by a signal".to_owned(),
+        Some(PROTOCOL) => format!("redirected to a URL that is not https ({detail})"),
+        Some(code) if detail.is_empty() => format!("curl exited with status {code}"),
         Some(_) => detail.to_owned(),
     };
     ImageError::Download { url: url.to_owned(), missing: code == Some(HTTP_ERROR) && gone, detail }
@@ -129,7 +128,7 @@ mod tests {
     #[test]
     fn failures_are_explained() {
         let e = explain("https://h/x", Some(22), "curl: (22) The requested URL returned error: 404\n");
-        assert_eq!(e.to_string(), "https://h/x cannot be downloaded: The requested URL returned error: 404");
+        assert_eq!(e.to_string(), "cannot download https://h/x: The requested URL returned error: 404");
         assert!(e.is_bad_input());
         let e = explain("https://h/x", Some(6), "curl: (6) Could not resolve host: h\n");
         assert!(!e.is_bad_input() && e.to_string().ends_with("Could not resolve host: h"), "{e}");

@@ -1,8 +1,8 @@
-//! Programs from Go modules: what a build depends on, Go's invocations as values, what its failures mean.
+//! Builds programs from Go modules reproducibly.
 //!
-//! go.sum pins every byte that is compiled: Go checks it when it downloads a module, and `go mod verify` checks Go's cache.
-//! Everything else that changes the result is set here, so that no flag of the user's reaches a build. The user's `go env`
-//! says where modules come from and where they are kept: GOPROXY, GOSUMDB, GOMODCACHE, GOCACHE and the like.
+//! go.sum pins all compiled code: Go checks it on download, and `go mod verify` checks the module cache. This module
+//! sets every other variable that affects the output, so the user's flags never reach a build. The user's `go env`
+//! controls only where modules are fetched from and cached (GOPROXY, GOSUMDB, GOMODCACHE, GOCACHE and so on).
 
 use crate::{
     digest::{self, Key},
@@ -34,7 +34,7 @@ use stead_os::{
     command::{find, find_own},
 };
 
-/// Variables of the user's that say where modules come from and where Go keeps things. None of them changes what is built.
+/// Variables taken from the user's `go env`. They control module sources and caches and do not affect the output.
 const OF_THE_USER: [&str; 11] = [
     "GOAUTH",
     "GOCACHE",
@@ -49,7 +49,7 @@ const OF_THE_USER: [&str; 11] = [
     "GOVCS",
 ];
 
-/// Variables that change what is built.
+/// Returns the fixed values of the variables that affect the output.
 fn of_the_build() -> [(&'static str, &'static str); 12] {
     [
         ("CGO_ENABLED", "0"),
@@ -67,30 +67,27 @@ fn of_the_build() -> [(&'static str, &'static str); 12] {
     ]
 }
 
-/// Go where its own archive is unpacked, for callers whose PATH lacks it (`sudo`).
+/// The install path of the official Go release. Used when PATH lacks `go`, as it often does under `sudo`.
 const UPSTREAM: &str = "/usr/local/go/bin/go";
 
-/// Begins every cache key. Change the number when the way of building changes.
+/// Prefix of every cache key. Increase the number when the build procedure changes.
 const BUILD: &str = "program-go-2";
-/// The compiler writes no debugging data: the linker would leave it out.
+/// Skips DWARF generation, since the linker strips it anyway.
 const GCFLAGS: &str = "-gcflags=all=-dwarf=false";
-/// Number of lines of Go's output in an error.
+/// Maximum number of lines of Go's output to include in an error.
 const SHOWN_LINES: usize = 12;
 
-/// The Go on this host.
+/// The host's Go toolchain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Go {
     path: PathBuf,
-    /// As `go env GOVERSION` has it.
+    /// The output of `go env GOVERSION`.
     pub version: String,
     environment: Vec<(&'static str, OsString)>,
 }
 
 impl Go {
-    /// Asks the host's Go for its version and the user's configuration.
-    ///
-    /// # Errors
-    /// There is none, or it does not answer.
+    /// Finds Go and reads its version and the user's configuration.
     pub fn observe() -> Result<Self> {
         let missing = || ImageError::ToolMissing { tool: GO.name.to_owned(), package: GO.package.to_owned() };
         let path = find_own(GO.name).or_else(|| find(UPSTREAM)).ok_or_else(missing)?;
@@ -107,9 +104,9 @@ impl Go {
         Ok(Self { path, version, environment })
     }
 
-    /// Refuses a module that needs a newer Go.
+    /// Fails if this Go is older than `needed`.
     fn check(&self, needed: Option<&GoVersion>, by: &str) -> Result<()> {
-        // A version in another form is that of a Go of the user's own.
+        // An unparsable version is a custom toolchain, so assume that it is new enough.
         let (Ok(found), Some(needed)) = (self.version.parse::<GoVersion>(), needed) else { return Ok(()) };
         if found >= *needed {
             return Ok(());
@@ -134,26 +131,25 @@ impl Go {
     }
 }
 
-/// A module to build from.
+/// A Go module to build programs from.
 #[derive(Debug, Clone)]
 pub struct Module {
     go: Go,
     source: GoSource,
-    /// The folder with go.mod, when it is the user's own.
+    /// The directory with go.mod, for a local module.
     dir: Option<PathBuf>,
-    /// Linker flags.
     ldflags: String,
-    /// The modules it is made of, and their versions.
+    /// The modules that go into the programs, with their versions.
     pub modules: BTreeMap<String, String>,
     /// Hash of everything the programs depend on.
     pub inputs: Digest,
 }
 
 impl Module {
-    /// Looks at a source.
+    /// Resolves a Go source and computes its cache key.
     ///
     /// # Errors
-    /// Go or a file is missing, Go is too old, or the module depends on more than its folder.
+    /// Fails if Go is missing or too old, a file is missing, or the module depends on files outside its directory.
     pub fn observe(source: &GoSource, base_dir: &Path, inputs: &mut Inputs) -> Result<Self> {
         let go = Go::observe()?;
         let mut key = Key::new(BUILD);
@@ -190,7 +186,7 @@ impl Module {
         Ok(Self { go, source: source.clone(), dir, ldflags, modules, inputs: key.digest() })
     }
 
-    /// Go building the package with this number into `out`, in the module's folder `dir`.
+    /// Returns the `go build` command that compiles package `n` into `out`. It runs in the module directory `dir`.
     fn build_invocation(&self, n: usize, dir: &Path, out: &Path) -> Program {
         let tags = format!("-tags={}", self.source.tags.join(","));
         let ldflags = format!("-ldflags={}", self.ldflags);
@@ -203,17 +199,14 @@ impl Module {
         self.go.invocation(dir, args)
     }
 
-    /// The command that builds the first package, for plans.
+    /// Returns the command line for the first package, for display in a plan.
     pub fn argv(&self) -> Vec<String> {
         let mut argv = self.build_invocation(0, Path::new("/"), Path::new("PROGRAM")).argv();
         argv[0] = GO.name.to_owned();
         argv
     }
 
-    /// Builds every package, in order, into `scratch`.
-    ///
-    /// # Errors
-    /// A module cannot be downloaded or is not what was pinned, or a package cannot be built.
+    /// Builds each package into `scratch` and returns the paths of the executables, in order.
     pub fn build(
         &self,
         stopper: &Stopper,
@@ -227,7 +220,7 @@ impl Module {
         let mut programs = Vec::new();
         for (n, pick) in self.source.packages.iter().enumerate() {
             let out = scratch.join(format!("program-{n}"));
-            // What an interrupted Go leaves behind is removed with the scratch directory.
+            // If Go is interrupted, its temporary files are removed with the scratch directory.
             let run = self.build_invocation(n, &dir, &out).env("GOTMPDIR", scratch);
             let mut compiled = 0u32;
             self.run(stopper, &run, &pick.path, &dir, |line| {
@@ -241,10 +234,11 @@ impl Module {
             check_program(&pick.path, &out)?;
             programs.push(out);
         }
-        // Hashes half a gigabyte for Kubernetes. What other programs of the same build download later is checked then.
+        // Verify once per go.sum and build, because it hashes about 500 MB for Kubernetes. Go itself verifies modules
+        // that are downloaded later.
         let sums = fs::read(dir.join("go.sum")).unwrap_or_default();
         stopper.once(&digest::of_bytes(&sums), || {
-            note("verifying the modules that were built in");
+            note("verifying the Go modules");
             let verify = self.go.invocation(&dir, ["mod", "verify"]);
             self.run(stopper, &verify, "all", &dir, |_| ()).map(drop)
         })?;
@@ -276,7 +270,7 @@ impl Module {
         Err(explain(&self.go, &of, package, &status.to_string(), &said))
     }
 
-    /// Downloads a published module into Go's cache, and gives the folder it is in.
+    /// Downloads a published module into Go's module cache and returns its directory.
     fn fetch(&self, stopper: &Stopper, scratch: &Path, note: &(dyn Fn(&str) + Sync)) -> Result<PathBuf> {
         let (path, version) = published(&self.source);
         let named = format!("{path}@{version}");
@@ -287,7 +281,7 @@ impl Module {
             .map_err(|e| run.failed("exit status: 0", e.to_string().as_bytes(), &json))?;
         let wanted = self.source.sum.as_deref().unwrap_or_default();
         if found.sum != wanted {
-            let why = format!("{named} has the sum {}, not {wanted} as the recipe says", found.sum);
+            let why = format!("checksum mismatch: {named} has sum {}, but the recipe specifies {wanted}", found.sum);
             return Err(ImageError::input("programs: go.sum", why));
         }
         let module = read_gomod(&found.dir)?;
@@ -297,7 +291,7 @@ impl Module {
     }
 }
 
-/// What `go mod download -json` prints.
+/// The output of `go mod download -json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Downloaded {
@@ -305,34 +299,35 @@ struct Downloaded {
     sum: String,
 }
 
-/// Path and version of a source that is a published module.
+/// Returns the module path and version of a published module.
 fn published(source: &GoSource) -> (&str, &str) {
     (source.module.as_deref().unwrap_or_default(), source.version.as_deref().unwrap_or_default())
 }
 
 fn missing_sum(path: &str, version: &str) -> String {
     format!(
-        "is missing: the hash that pins {path} {version} and, by the go.sum in it, all that it needs. \
-         `go mod download -json {path}@{version}` prints it as \"Sum\", checked against the checksum database"
+        "the module's checksum is missing; it pins {path} {version} and, through the module's go.sum, its \
+         dependencies. Run `go mod download -json {path}@{version}` and copy \"Sum\", which Go verifies \
+         against the checksum database"
     )
 }
 
-/// Looks at a module of the user's own.
+/// Reads and validates a local module.
 fn own_module(dir: &Path) -> Result<GoMod> {
     let shown = dir.display().to_string();
     if !dir.is_dir() {
-        return Err(ImageError::input(shown, "is not a folder: \"go.dir\" is one with go.mod and go.sum"));
+        return Err(ImageError::input(shown, "not a directory; \"go.dir\" must be a directory with go.mod and go.sum"));
     }
     let module = read_gomod(dir)?;
     if !module.require.is_empty() && !dir.join("go.sum").is_file() {
         let why =
-            "has no go.sum, which pins what is built in: `go mod tidy` writes it, a review makes it yours";
+            "go.sum is missing, so the dependencies are not pinned; run `go mod tidy` and review the result";
         return Err(ImageError::input(shown, why));
     }
     check_folders(&module, dir)?;
     source::walk_dir(dir, false, &mut |entry, _| match entry.kind {
         Kind::Symlink(_) => {
-            let why = "is a symbolic link, whose target would not be looked at for changes";
+            let why = "symlinks are not allowed in a Go module, because changes to their targets would not be detected";
             Err(ImageError::input(dir.join(entry.name()).display().to_string(), why))
         }
         _ => Ok(()),
@@ -345,7 +340,7 @@ fn read_gomod(dir: &Path) -> Result<GoMod> {
     let mut text = Vec::new();
     let file = match File::open(&path) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            return Err(ImageError::input(dir.display().to_string(), "has no go.mod"));
+            return Err(ImageError::input(dir.display().to_string(), "go.mod is missing"));
         }
         file => file.at("open", &path)?,
     };
@@ -353,33 +348,34 @@ fn read_gomod(dir: &Path) -> Result<GoMod> {
     if text.len() > gomod::MAX_BYTES {
         return Err(ImageError::input(
             path.display().to_string(),
-            format!("has more than {} bytes", gomod::MAX_BYTES),
+            format!("the file exceeds the limit of {} bytes", gomod::MAX_BYTES),
         ));
     }
     Ok(gomod::parse(&String::from_utf8_lossy(&text)))
 }
 
-/// Refuses folders outside the module's as replacements of modules: they are not looked at for changes.
+/// Rejects `replace` directives that point outside the module's directory, because the cache key would not cover them.
 fn check_folders(module: &GoMod, dir: &Path) -> Result<()> {
     for (replaced, folder) in module.folders() {
         let inside = !folder.starts_with('/') && folder.split('/').all(|p| p != "..");
         if !inside {
             let why =
-                format!("replaces {replaced} by {folder}, which lies outside its folder and has no sum");
+                format!("{replaced} is replaced by {folder}, which is outside the module's directory and has no checksum");
             return Err(ImageError::input(dir.join("go.mod").display().to_string(), why));
         }
     }
     Ok(())
 }
 
-/// Flags of the linker: without symbols, debugging data and the build id, which depends on how the compiler was built.
+/// Returns the linker flags. They strip symbols, debug information and the build ID, which depends on how the toolchain
+/// was built.
 fn ldflags(source: &GoSource, module: &GoMod) -> Result<String> {
     let mut flags = "-s -w -buildid=".to_owned();
     for (name, value) in &source.variables {
         let value = match value {
             Variable::Text(text) => text.clone(),
             Variable::VersionOf(of) => module.version_of(of).ok_or_else(|| {
-                let why = format!("{name}: go.mod names no version of {}", of.version_of);
+                let why = format!("{name}: go.mod does not specify a version of {}", of.version_of);
                 ImageError::input("programs: go.variables", why)
             })?,
         };
@@ -388,26 +384,26 @@ fn ldflags(source: &GoSource, module: &GoMod) -> Result<String> {
     Ok(flags)
 }
 
-/// Checks that what was built is a static program.
+/// Checks that the build produced a static executable.
 fn check_program(package: &str, path: &Path) -> Result<()> {
     let refuse = |why: &str| Err(ImageError::GoBuild { package: package.to_owned(), detail: why.to_owned() });
     match elf::program(&fs::read(path).at("read", path)?) {
         elf::Program::Elf { interpreter: None, .. } => Ok(()),
         elf::Program::Elf { interpreter: Some(i), .. } => {
-            refuse(&format!("it needs {i}, so it is not static"))
+            refuse(&format!("the executable is not static: it requires {i}"))
         }
-        _ => refuse("it is not a main package"),
+        _ => refuse("not a main package"),
     }
 }
 
-/// Whether a line of `go build -v` is the name of a package that was compiled.
+/// Returns whether a line of `go build -v` output is the name of a compiled package.
 fn is_package(line: &str) -> bool {
     !line.is_empty() && line.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._~/+@".contains(&b))
 }
 
-/// What a failure of Go means.
+/// Converts the output of a failed Go command into a specific error.
 fn explain(go: &Go, module: &str, package: &str, status: &str, said: &str) -> ImageError {
-    // In JSON, line ends and quotes are escaped.
+    // Unescape the output of `-json` commands.
     let said = said.replace("\\n", "\n").replace("\\t", "\t").replace("\\\"", "\"");
     let mut lines: Vec<&str> = said
         .lines()
@@ -432,22 +428,22 @@ fn explain(go: &Go, module: &str, package: &str, status: &str, said: &str) -> Im
         };
     }
     if let Some(line) = find(&["checksum mismatch", "dir has been modified", "zip has been modified"]) {
-        return input(format!("a module is not what go.sum says: {}", line.trim_start_matches("go: ")));
+        return input(format!("a module does not match go.sum: {}", line.trim_start_matches("go: ")));
     }
     if find(&["missing go.sum entry"]).is_some() {
         return input(
-            "its go.sum lacks modules that are needed: `go mod tidy` adds them, a review makes them yours"
+            "go.sum is missing required modules; run `go mod tidy` and review the result"
                 .into(),
         );
     }
     if find(&["updates to go.mod needed", "no required module provides package"]).is_some() {
         return input(
-            "its go.mod lacks modules that are needed: `go mod tidy` adds them, a review makes them yours"
+            "go.mod is missing required modules; run `go mod tidy` and review the result"
                 .into(),
         );
     }
     let cut = |line: &str| match line.rsplit_once("\": ") {
-        // `path: module@version: Get "address": words`: the words are enough.
+        // Keep only the message from `path: module@version: Get "url": message`.
         Some((_, words)) => words.to_owned(),
         None => line.to_owned(),
     };
@@ -469,7 +465,7 @@ fn explain(go: &Go, module: &str, package: &str, status: &str, said: &str) -> Im
     if let Some(line) =
         find(&["404 Not Found", "410 Gone", "403 Forbidden", "unknown revision", "invalid version"])
     {
-        return input(format!("the Go module proxy does not have it: {}", cut(line)));
+        return input(format!("module not found on the Go module proxy: {}", cut(line)));
     }
     if status.starts_with("signal") {
         return ImageError::ToolFailed {
@@ -478,7 +474,7 @@ fn explain(go: &Go, module: &str, package: &str, status: &str, said: &str) -> Im
             stderr: String::new(),
         };
     }
-    // The first package that failed: later errors are often of packages that need it.
+    // Report only the first failed package, because later errors are often caused by it.
     let mut failed = package.to_owned();
     if let Some(at) = lines.iter().position(|l| l.starts_with("# ")) {
         failed = lines[at].trim_start_matches("# ").to_owned();

@@ -1,4 +1,4 @@
-//! Reads the version of Go and the modules' versions in a go.mod. The rest is left to Go.
+//! Reads the Go version and the module versions from a go.mod file. Go itself validates everything else.
 
 use std::collections::{BTreeMap, BTreeSet};
 use stead_model::{
@@ -6,27 +6,27 @@ use stead_model::{
     programs::{VersionOf, VersionPart},
 };
 
-/// The largest go.mod that is read; Kubernetes' has 20 KiB.
+/// Size limit for a go.mod file. The one in Kubernetes is 20 KiB.
 pub const MAX_BYTES: usize = 1 << 20;
 
-/// A go.mod.
+/// The parts of a go.mod file that Stead uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GoMod {
-    /// Path of the module.
+    /// The module path.
     pub module: String,
-    /// The oldest Go that builds it.
+    /// The minimum Go version.
     pub go: Option<GoVersion>,
     /// Required modules and their versions.
     pub require: BTreeMap<String, String>,
-    /// Those among them that its own packages use.
+    /// The required modules that are not marked `// indirect`.
     pub direct: BTreeSet<String>,
-    /// Main packages that it names as its tools.
+    /// The packages in `tool` directives.
     pub tools: Vec<String>,
-    /// Replaced modules, and what replaces them: a module and its version, or a folder.
+    /// Maps each replaced module to its replacement: a module path and version, or a directory with no version.
     pub replace: BTreeMap<String, (String, Option<String>)>,
 }
 
-/// Reads a go.mod. Unknown lines are passed over: Go reports them.
+/// Parses a go.mod file. Unknown lines are ignored, since Go reports them.
 pub fn parse(text: &str) -> GoMod {
     let mut out = GoMod::default();
     let mut block: Option<&str> = None;
@@ -70,7 +70,8 @@ impl GoMod {
         }
     }
 
-    /// The version, or a part of it, of a module that is built in; `None` if go.mod does not name it.
+    /// Returns the version of a dependency, or one component of it. Returns `None` if go.mod does not specify the
+    /// version.
     pub fn version_of(&self, of: &VersionOf) -> Option<String> {
         let version = match self.replace.get(&of.version_of) {
             Some((_, version)) => version.as_ref()?,
@@ -79,7 +80,7 @@ impl GoMod {
         part(version, of.part)
     }
 
-    /// The modules that its packages and tools are made of, and their versions; not what those need in turn.
+    /// Returns the direct dependencies and the modules that provide tools, with their versions.
     pub fn parts(&self) -> BTreeMap<String, String> {
         let tool = |module: &str| {
             self.tools
@@ -94,13 +95,13 @@ impl GoMod {
         named.filter_map(version).collect()
     }
 
-    /// Modules that are replaced by folders.
+    /// Returns the `replace` directives that point to local directories, as (module, directory).
     pub fn folders(&self) -> impl Iterator<Item = (&str, &str)> {
         self.replace.iter().filter(|(_, (_, version))| version.is_none()).map(|(m, (p, _))| (&m[..], &p[..]))
     }
 }
 
-/// A part of a version as `v1.37.2`, or the whole.
+/// Returns the major or minor number of a version such as `v1.37.2`, or the full version if `part` is `None`.
 pub fn part(version: &str, part: Option<VersionPart>) -> Option<String> {
     let mut numbers = version.strip_prefix('v')?.split(['.', '-', '+']);
     match part {
@@ -114,9 +115,9 @@ pub fn part(version: &str, part: Option<VersionPart>) -> Option<String> {
 mod tests {
     use super::*;
 
-    const TEXT: &str = "module example.com/k // ours\n\ngo 1.26.8\n\nrequire (\n\tk8s.io/kubernetes v1.37.2\n\t\
-        k8s.io/api v0.0.0 // indirect\n)\nrequire a.b/c v1.0.0\nreplace (\n\tk8s.io/api => k8s.io/api v0.37.2\n\
-        \ta.b/c v1.0.0 => ../c\n)\ntool (\n\tx/y\n)\n";
+    const TEXT: &str = "module example.com/k // comment\n\ngo 1.26.8\n\nrequire (\n\tk8s.io/kubernetes v1.37.2\n\tk8s.io/api \
+     v0.0.0 // indirect\n)\nrequire a.b/c v1.0.0\nreplace (\n\tk8s.io/api => k8s.io/api v0.37.2\n\ta.b/c \
+     v1.0.0 => ../c\n)\ntool (\n\tx/y\n)\n";
 
     #[test]
     fn reads_versions() {

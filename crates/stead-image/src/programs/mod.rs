@@ -1,7 +1,8 @@
-//! A recipe's programs: from Go modules, addresses or paths into one layer of their own.
+//! Collects a recipe's programs from Go modules, URLs and local paths into one layer.
 //!
-//! [`observe`] looks at a source and hashes everything its programs depend on, [`Observed::make`] makes them, [`tree`] lays
-//! out the programs of all sources. Names, links and folders belong to the tree: renaming a program does not build it again.
+//! [`observe`] hashes the inputs of a source, [`Observed::build`] produces its programs, and [`tree`] lays out the
+//! programs of all sources. Names, links and directories are applied only in the last step, so renaming a program does
+//! not rebuild it.
 
 pub mod elf;
 pub mod fetch;
@@ -31,51 +32,48 @@ use stead_model::{
     programs::{Programs, image_path},
 };
 
-/// Mode of every program.
+/// The file mode of every program.
 const MODE: u32 = 0o755;
-/// The largest program that is taken. Kubernetes' in one has 178 MB.
+/// Size limit for a program. The combined Kubernetes binary is 178 MB.
 const MAX_PROGRAM_BYTES: u64 = 2 << 30;
-/// Number of files of an archive that an error lists.
+/// Maximum number of archive members to list in an error.
 const SHOWN_FILES: usize = 10;
 
-/// One program in the store.
+/// A program in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
-    /// Name of its file, if the recipe gives it none.
+    /// The file name to use if the recipe does not set one.
     pub name: String,
-    /// The file.
     pub artifact: Artifact,
-    /// The loader or interpreter it needs; absent for a static program.
+    /// The dynamic loader or script interpreter, or `None` for a static executable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interpreter: Option<String>,
 }
 
-/// What one source gives, in the order in which the recipe names it.
+/// The programs from one source, in recipe order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProgramParts {
-    /// The programs.
     pub programs: Vec<Program>,
 }
 
 impl ProgramParts {
-    /// Every blob of it.
     pub fn blobs(&self) -> Vec<Digest> {
         self.programs.iter().map(|p| p.artifact.digest.clone()).collect()
     }
 }
 
-/// A source that was looked at.
+/// A program source whose inputs have been resolved and hashed.
 #[derive(Debug, Clone)]
 pub(crate) struct Observed {
-    /// Name of its step in the plan.
+    /// Name of the step in the build plan.
     pub step: String,
-    /// What is done, for people.
+    /// A human-readable description of the step.
     pub what: String,
-    /// The program that is run, when there is one.
+    /// The command that the step runs, or empty if it runs none.
     pub argv: Vec<String>,
-    /// Hash of everything its programs depend on.
+    /// The cache key.
     pub inputs: Digest,
-    /// The Go modules that they are made of, and their versions.
+    /// The Go modules that go into the programs, with their versions.
     pub modules: BTreeMap<String, String>,
     way: Way,
 }
@@ -87,10 +85,7 @@ enum Way {
     Files(Vec<PathBuf>),
 }
 
-/// Looks at a source.
-///
-/// # Errors
-/// Something it names or needs is missing.
+/// Resolves a program source and computes its cache key.
 pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs) -> Result<Observed> {
     let step = format!("programs:{}", programs.label());
     if let Some(source) = &programs.go {
@@ -100,7 +95,7 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
             (_, Some(module), Some(version)) => format!("{module}@{version}"),
             _ => String::new(),
         };
-        let what = format!("build {} of Go module {from}", plural(source.packages.len(), "program"));
+        let what = format!("build {} from Go module {from}", plural(source.packages.len(), "program"));
         return Ok(Observed {
             step,
             what,
@@ -117,8 +112,8 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
     if let (Some(url), Some(sum)) = (&programs.url, &programs.sha256) {
         let sha256: Digest = format!("sha256:{sum}")
             .parse()
-            .map_err(|_| ImageError::input("programs: sha256", "is not 64 hexadecimal digits"))?;
-        // The address is not part of the key: the digest says what is there.
+            .map_err(|_| ImageError::input("programs: sha256", "expected 64 hexadecimal digits"))?;
+        // The URL is not part of the key, because the digest identifies the contents.
         key.text("download").text(sha256.as_str()).text(&members.join("\n"));
         if members.is_empty() {
             key.text(programs.label());
@@ -135,7 +130,7 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
     for file in &files {
         key.text(&name_of(file)).text(inputs.file(file)?.as_str());
     }
-    let what = format!("take {} from {}", plural(files.len(), "program"), path.display());
+    let what = format!("copy {} from {}", plural(files.len(), "program"), path.display());
     Ok(Observed {
         step,
         what,
@@ -147,10 +142,7 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
 }
 
 impl Observed {
-    /// Makes the programs.
-    ///
-    /// # Errors
-    /// They cannot be built, downloaded or read, or are not for this architecture.
+    /// Builds, downloads or copies the programs into the store, and checks that they are for this architecture.
     pub fn make(
         &self,
         store: &Store,
@@ -169,7 +161,7 @@ impl Observed {
         };
         let names: Vec<String> = match &self.way {
             Way::Files(files) => files.iter().map(|f| name_of(f)).collect(),
-            // The recipe has them.
+            // The recipe provides the names.
             _ => vec![String::new(); files.len()],
         };
         let shown = |file: &Path| match &self.way {
@@ -187,50 +179,51 @@ impl Observed {
     }
 }
 
-/// Checks that a file is a program for this architecture, and gives the interpreter it needs.
+/// Checks that a file is an executable for this architecture, and returns its interpreter.
 fn looked_at(file: &Path, shown: &str) -> Result<Option<String>> {
-    let size = fs::metadata(file).at("look at", file)?.len();
+    let size = fs::metadata(file).at("stat", file)?.len();
     if size > MAX_PROGRAM_BYTES {
-        return Err(ImageError::input(shown, format!("has more than {MAX_PROGRAM_BYTES} bytes")));
+        return Err(ImageError::input(shown, format!("the file exceeds the limit of {MAX_PROGRAM_BYTES} bytes")));
     }
     let program = elf::program(&fs::read(file).at("read", file)?);
     let ours = std::env::consts::ARCH;
     match &program {
         elf::Program::Other => Err(ImageError::input(
             shown,
-            "is neither an ELF program of 64 bits nor a script with its interpreter (#!/…)",
+            "not a 64-bit ELF executable or a script with a #! line",
         )),
         elf::Program::Elf { architecture, .. } if *architecture != Some(ours) => {
             let theirs = architecture.unwrap_or("another architecture");
-            Err(ImageError::input(shown, format!("is for {theirs}, the image is for {ours}")))
+            Err(ImageError::input(shown, format!("built for {theirs}, but the image is for {ours}")))
         }
         _ => Ok(program.interpreter().map(str::to_owned)),
     }
 }
 
-/// The files of a path: itself, those named, or all executable ones of a folder in the order of their names.
+/// Returns the programs at `path`: the file itself, the listed members of a directory, or all its executables in name
+/// order.
 fn files_of(path: &Path, members: &[String]) -> Result<Vec<PathBuf>> {
     let shown = path.display().to_string();
     let meta = match fs::metadata(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            return Err(ImageError::input(shown, "does not exist: the \"path\" of programs"));
+            return Err(ImageError::input(shown, "the \"path\" in \"programs\" does not exist"));
         }
-        meta => meta.at("look at", path)?,
+        meta => meta.at("stat", path)?,
     };
     if meta.is_file() {
         return match members.is_empty() {
             true => Ok(vec![path.to_owned()]),
-            false => Err(ImageError::input(shown, "is a file: \"members\" are files of a folder")),
+            false => Err(ImageError::input(shown, "\"members\" requires a directory, but this is a file")),
         };
     }
     if !meta.is_dir() {
-        return Err(ImageError::input(shown, "is neither a file nor a folder"));
+        return Err(ImageError::input(shown, "not a regular file or a directory"));
     }
     let mut files = Vec::new();
     for member in members {
         let file = path.join(member);
         if !file.is_file() {
-            return Err(ImageError::input(file.display().to_string(), "is not a file: a member of programs"));
+            return Err(ImageError::input(file.display().to_string(), "listed in \"members\" but is not a regular file"));
         }
         files.push(file);
     }
@@ -244,13 +237,13 @@ fn files_of(path: &Path, members: &[String]) -> Result<Vec<PathBuf>> {
         }
         files.sort();
         if files.is_empty() {
-            return Err(ImageError::input(shown, "has no executable file"));
+            return Err(ImageError::input(shown, "the directory contains no executable files"));
         }
     }
     Ok(files)
 }
 
-/// Takes files out of a tar, which is read to its end.
+/// Extracts `members` from a tar archive. The entire archive is read and validated.
 fn unpack(archive: &Path, url: &str, members: &[String], scratch: &Scratch) -> Result<Vec<PathBuf>> {
     let refused = |source| ImageError::Archive { archive: url.to_owned(), source };
     let reader =
@@ -267,7 +260,7 @@ fn unpack(archive: &Path, url: &str, members: &[String], scratch: &Scratch) -> R
             if !matches!(entry.kind, Kind::File(_)) {
                 failed = Some(ImageError::input(
                     url,
-                    format!("its member {name} is not a file; name the one it leads to"),
+                    format!("member {name} is not a regular file; if it is a link, list its target instead"),
                 ));
                 return Err(TarError::Write(io::Error::other("stopped")));
             }
@@ -285,17 +278,17 @@ fn unpack(archive: &Path, url: &str, members: &[String], scratch: &Scratch) -> R
     let take = |(file, member): (Option<PathBuf>, &String)| {
         file.ok_or_else(|| {
             let has = if listed.is_empty() {
-                "no executable files".to_owned()
+                "none".to_owned()
             } else {
                 listed.iter().cloned().collect::<Vec<_>>().join(", ")
             };
-            ImageError::input(url, format!("has no member {member}; it has {has}"))
+            ImageError::input(url, format!("member {member} not found; executable files in the archive: {has}"))
         })
     };
     found.into_iter().zip(members).map(take).collect()
 }
 
-/// Key of the tree: the keys of the sources, and the names of the programs.
+/// Returns the cache key of the programs layer, which covers the sources' keys and the programs' names and links.
 pub(crate) fn tree_key(all: &[Programs], observed: &[Observed]) -> Digest {
     let mut key = Key::new("programs-1");
     for (programs, observed) in all.iter().zip(observed) {
@@ -310,7 +303,7 @@ pub(crate) fn tree_key(all: &[Programs], observed: &[Observed]) -> Digest {
     key.digest()
 }
 
-/// Each program's absolute path, and those of its links.
+/// Returns the absolute path of each program and of its links.
 pub(crate) fn layout<'a>(
     all: &'a [Programs],
     parts: &'a [ProgramParts],
@@ -327,16 +320,13 @@ pub(crate) fn layout<'a>(
     out
 }
 
-/// All programs as one tree.
-///
-/// # Errors
-/// Two programs have the same path.
+/// Returns all programs as one source to merge. Fails if two programs have the same path.
 pub(crate) fn tree(store: &Store, all: &[Programs], parts: &[ProgramParts]) -> Result<Source> {
     let mut entries = Vec::new();
     let mut seen = BTreeSet::new();
     let mut put = |path: &str, entry: Entry, blob: Option<PathBuf>| {
         if !seen.insert(path.to_owned()) {
-            return Err(ImageError::input("programs", format!("{path} is there twice")));
+            return Err(ImageError::input("programs", format!("more than one program is installed as {path}")));
         }
         entries.push((entry, blob));
         Ok(())
@@ -354,10 +344,7 @@ pub(crate) fn tree(store: &Store, all: &[Programs], parts: &[ProgramParts]) -> R
     Ok(Source::Blobs(entries))
 }
 
-/// Warnings about programs whose interpreter is not in the root. `has` says whether a path is.
-///
-/// # Errors
-/// Those of `has`.
+/// Returns a warning for each program whose interpreter is missing from the image. `has` checks whether a path exists.
 pub(crate) fn missing_interpreters(
     all: &[Programs],
     parts: &[ProgramParts],
@@ -368,13 +355,14 @@ pub(crate) fn missing_interpreters(
         if let Some(interpreter) = &program.interpreter
             && !has(interpreter)?
         {
-            out.push(format!("{path} needs {interpreter}, which the image does not have: it will not run"));
+            out.push(format!("{path} will not run: it requires {interpreter}, which is not in the image"));
         }
     }
     Ok(out)
 }
 
-/// Whether one of the squashfs layers has a path, or what it means if `/bin`, `/sbin` and `/lib` are links into `/usr`.
+/// Returns whether any squashfs layer contains `path`, either as given or with `/bin`, `/sbin` and `/lib` mapped into
+/// `/usr`.
 pub(crate) fn in_layers(layers: &[PathBuf], path: &str) -> Result<bool> {
     let names = [path.trim_start_matches('/').to_owned(), image_path("", path)[1..].to_owned()];
     for layer in layers {
@@ -490,12 +478,12 @@ mod tests {
             "",
             Some(trusted),
             true,
-            &format!("have the SHA-256 {tar}, not {script}"),
+            &format!("has SHA-256 {tar}, but the recipe specifies {script}"),
         );
         fails("/nothing", script, "", Some(trusted), true, "error: 404");
-        fails("/plain", script, "", Some(trusted), false, "leads to an address that is not https");
+        fails("/plain", script, "", Some(trusted), false, "redirected to a URL that is not https");
         fails("/loop", script, "", Some(trusted), false, "Maximum (5) redirects followed");
-        fails("/short", script, "", Some(trusted), false, "cannot be downloaded");
+        fails("/short", script, "", Some(trusted), false, "cannot download");
         fails("/tool", script, "", None, false, "certificate");
         fails(
             "/release.tar.gz",
@@ -503,21 +491,21 @@ mod tests {
             ", members: [v1/none]",
             Some(trusted),
             true,
-            "no member v1/none; it has v1/bin/other, v1/tool",
+            "member v1/none not found; executable files in the archive: v1/bin/other, v1/tool",
         );
-        fails("/release.tar.gz", tar, ", members: [v1/link]", Some(trusted), true, "v1/link is not a file");
+        fails("/release.tar.gz", tar, ", members: [v1/link]", Some(trusted), true, "v1/link is not a regular file");
         fails(
             "/release.tar.gz",
             tar,
             ", members: [v1/LICENSE]",
             Some(trusted),
             true,
-            "neither an ELF program",
+            "not a 64-bit ELF executable",
         );
         let cut = get("/cut.tar.gz", script, members, Some(trusted)).unwrap_err();
         assert!(cut.to_string().contains("SHA-256"), "{cut}");
 
-        // What never ends is ended.
+        // An endless download stops at the size limit.
         let url = format!("{}/endless", server.address);
         let run = fetch::invocation(&url).env("CURL_CA_BUNDLE", trusted).env("no_proxy", "*");
         let e = fetch::download(
@@ -529,6 +517,6 @@ mod tests {
             &dir.path().join("d"),
             |_| (),
         );
-        assert!(e.unwrap_err().to_string().ends_with("has more than 1048576 bytes"));
+        assert!(e.unwrap_err().to_string().ends_with("exceeds the limit of 1048576 bytes"));
     }
 }

@@ -1,21 +1,21 @@
-//! What a registry wants to be shown: the header `WWW-Authenticate` (RFC 9110, and Docker's specification of tokens).
+//! Parses the `WWW-Authenticate` header (RFC 9110 and Docker's token authentication specification).
 
-/// A way to say who asks.
+/// An authentication scheme that a registry requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Challenge {
-    /// Name and password with every request.
+    /// Send the user name and password with every request.
     Basic,
-    /// A token from another server.
+    /// Fetch a token from a token server.
     Bearer {
-        /// The address that gives tokens.
+        /// The URL of the token server.
         realm: String,
-        /// What that server knows the registry by.
+        /// The registry's name on the token server.
         service: Option<String>,
     },
 }
 
 impl Challenge {
-    /// The first way in a header that we know; `None` when there is none.
+    /// Returns the first supported challenge in a header value.
     pub(super) fn parse(header: &str) -> Option<Self> {
         let mut rest = header;
         loop {
@@ -37,7 +37,7 @@ impl Challenge {
 
 type Parameters = Vec<(String, String)>;
 
-/// A scheme, its parameters, and what follows them.
+/// Parses one challenge into its scheme, its parameters and the remaining text.
 fn one(text: &str) -> Option<(&str, Parameters, &str)> {
     let text = text.trim_start_matches([' ', ',']);
     let end = text.find([' ', ',']).unwrap_or(text.len());
@@ -48,7 +48,7 @@ fn one(text: &str) -> Option<(&str, Parameters, &str)> {
     let mut parameters = Vec::new();
     loop {
         let next = rest.trim_start_matches([' ', ',']);
-        // A word without `=` begins the next scheme.
+        // A token without `=` starts the next challenge.
         let Some((key, value)) = next.split_once('=').filter(|(key, _)| !key.contains([' ', ','])) else {
             return Some((scheme, parameters, next));
         };
@@ -64,7 +64,7 @@ fn one(text: &str) -> Option<(&str, Parameters, &str)> {
     }
 }
 
-/// The text up to the closing quote, and what follows it.
+/// Unescapes a quoted string up to its closing quote. Also returns the remaining text.
 fn unquoted(text: &str) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut letters = text.char_indices();

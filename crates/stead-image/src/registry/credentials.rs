@@ -1,6 +1,7 @@
-//! Who this user is for a registry: from the files that podman, skopeo and Docker keep, and from credential helpers.
+//! Finds the user's registry credentials in the auth files of podman, skopeo and Docker, and through credential
+//! helpers.
 //!
-//! [`Config::look_up`] is pure. Formats: containers-auth.json(5), and Docker's `config.json`.
+//! The formats are containers-auth.json(5) and Docker's `config.json`.
 
 use super::error::RegistryError;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -15,23 +16,23 @@ use std::{
 use stead_files::input;
 use stead_os::{CommandError, Program};
 
-/// The largest file that is read, in bytes.
+/// Size limit for an auth file.
 const MAX_BYTES: u64 = 4 << 20;
-/// A helper may ask the user to unlock a keyring.
+/// This is long because a helper may prompt the user to unlock a keyring.
 const HELPER_PATIENCE: Duration = Duration::from_secs(120);
-/// Docker's own registry, as images name it; helpers and files know it by the other names.
+/// Docker Hub's name in image references. Auth files and helpers use the other names below.
 const DOCKER: &str = "docker.io";
 const DOCKER_SERVER: &str = "https://index.docker.io/v1/";
 const DOCKER_ALIASES: [&str; 2] = ["index.docker.io", "registry-1.docker.io"];
 
-/// What a registry accepts of a user.
+/// Credentials for a registry.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Credentials {
     Password {
         user: String,
         password: String,
     },
-    /// Buys tokens where a password would.
+    /// An identity token, which is exchanged for access tokens.
     Refresh(String),
 }
 
@@ -41,10 +42,10 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// A file with credentials.
+/// The contents of an auth file.
 #[derive(Debug, Default, Deserialize)]
 struct Config {
-    // Go writes an empty map as `null`.
+    // Go encodes an empty map as `null`.
     auths: Option<BTreeMap<String, Entry>>,
     #[serde(rename = "credHelpers")]
     helpers: Option<BTreeMap<String, String>>,
@@ -66,17 +67,17 @@ impl fmt::Debug for Entry {
     }
 }
 
-/// What a file says of a registry.
+/// The result of looking up a repository in an auth file.
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
     Here(Credentials),
-    /// To be asked of `docker-credential-NAME`.
+    /// The credentials must be requested from `docker-credential-NAME`.
     Helper(String),
     Nothing,
 }
 
 impl Config {
-    /// The most exact entry for a repository (`registry/path`).
+    /// Returns the most specific entry for a repository (`registry/path`).
     fn look_up(&self, repository: &str) -> Result<Found, &'static str> {
         let host = repository.split('/').next().unwrap_or_default();
         let mut names: Vec<&str> = Vec::new();
@@ -93,14 +94,14 @@ impl Config {
             return Ok(Found::Helper(helper.clone()));
         }
         for name in names {
-            // With a helper for everything, Docker keeps entries without contents.
+            // With `credsStore`, Docker writes empty entries. Skip them.
             let entries = self.auths.iter().flatten().filter(|(server, _)| bare(server) == name);
             for (_, entry) in entries {
                 if !entry.identity_token.is_empty() {
                     return Ok(Found::Here(Credentials::Refresh(entry.identity_token.clone())));
                 }
                 if !entry.auth.is_empty() {
-                    return Ok(Found::Here(password(&entry.auth).ok_or("has a malformed \"auth\"")?));
+                    return Ok(Found::Here(password(&entry.auth).ok_or("the \"auth\" field is malformed")?));
                 }
             }
         }
@@ -108,24 +109,21 @@ impl Config {
     }
 }
 
-/// A key of `auths`, which may be an address, as registries are named in images.
+/// Strips the scheme and API path from an auth file key, so that it can be compared with an image reference.
 fn bare(server: &str) -> &str {
     let server = server.trim_start_matches("https://").trim_start_matches("http://").trim_end_matches('/');
     server.strip_suffix("/v1").or(server.strip_suffix("/v2")).unwrap_or(server)
 }
 
-/// Base64 of `USER:PASSWORD`.
+/// Decodes the base64 form of `USER:PASSWORD`.
 fn password(auth: &str) -> Option<Credentials> {
     let text = String::from_utf8(STANDARD.decode(auth.trim()).ok()?).ok()?;
     let (user, password) = text.split_once(':')?;
-    // Docker pads with zeros.
+    // Docker may pad the password with NUL bytes.
     Some(Credentials::Password { user: user.into(), password: password.trim_matches('\0').into() })
 }
 
-/// The credentials for a repository (`registry/path`): of the first file that has some.
-///
-/// # Errors
-/// A file cannot be parsed, or a helper failed.
+/// Returns the credentials for a repository (`registry/path`) from the first file that has any.
 pub(super) fn find(files: &[PathBuf], repository: &str) -> Result<Option<Credentials>, RegistryError> {
     for path in files {
         let Some(config) = read(path).map_err(|source| unusable(path, source))? else { continue };
@@ -157,7 +155,7 @@ fn read(path: &Path) -> io::Result<Option<Config>> {
     if text.trim().is_empty() { Ok(None) } else { Ok(Some(serde_json::from_str(&text)?)) }
 }
 
-/// What a helper prints.
+/// The output of a credential helper.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Told {
@@ -165,7 +163,7 @@ struct Told {
     secret: String,
 }
 
-/// Asks `docker-credential-NAME`, which reads the registry's name from its standard input.
+/// Runs `docker-credential-NAME get`, passing the registry name on stdin.
 fn ask(name: &str, repository: &str) -> Result<Option<Credentials>, RegistryError> {
     let registry = repository.split('/').next().unwrap_or_default();
     let server = if registry == DOCKER { DOCKER_SERVER } else { registry };
@@ -177,14 +175,14 @@ fn ask(name: &str, repository: &str) -> Result<Option<Credentials>, RegistryErro
         return Err(not_started(io::ErrorKind::InvalidFilename.into()));
     }
     let (input, mut to) = io::pipe().map_err(not_started)?;
-    // A pipe holds far more than a name.
+    // The name fits in the pipe buffer, so this write does not block.
     to.write_all(server.as_bytes()).map_err(not_started)?;
     drop(to);
     let run = program.clone().arg("get").inherit_env().timeout(HELPER_PATIENCE);
     let output = match run.run_with(|command| {
         command.stdin(input);
     }) {
-        // The words are the protocol's.
+        // The helper protocol defines this message.
         Err(CommandError::Failed { said, .. }) if said.contains("credentials not found") => return Ok(None),
         other => other.map_err(failed)?,
     };
@@ -232,6 +230,6 @@ mod tests {
         assert!(config.look_up("bad.example/a").is_err());
         let empty: Config = serde_json::from_str(r#"{"auths":null}"#).unwrap();
         assert_eq!(empty.look_up("reg.example/app"), Ok(Found::Nothing));
-        assert!(!format!("{config:?}").contains(&auth("all")), "secrets are not shown");
+        assert!(!format!("{config:?}").contains(&auth("Debug output leaks a secret")), "secrets are not shown");
     }
 }

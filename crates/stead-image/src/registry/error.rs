@@ -1,106 +1,85 @@
-//! Why an image did not reach a registry.
+//! Errors from pushing an image to a registry.
 
 use crate::error::ImageError;
 use std::{error::Error, io, path::PathBuf};
 use stead_model::{Failure, FailureKind};
 use stead_os::CommandError;
 
-/// An image was not sent.
+/// An error from pushing an image.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RegistryError {
-    /// The image cannot be read.
+    /// The local image cannot be read.
     #[error(transparent)]
     Image(#[from] ImageError),
-    /// No connection.
     #[error("cannot reach {server}")]
     Connect {
-        /// Host and port.
         server: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It answers without encryption where that was not asked for.
-    #[error("{server} does not speak TLS")]
+    /// The server replied in plain HTTP, and `--plain-http` was not given.
+    #[error("{server} does not use TLS")]
     Plain {
-        /// Host and port.
         server: String,
     },
-    /// Its certificate is not trusted, or the handshake failed.
-    #[error("no trusted connection to {server}")]
+    /// The certificate is not trusted, or the handshake failed for another reason.
+    #[error("TLS handshake with {server} failed")]
     Tls {
-        /// Host and port.
         server: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The connection ended before the answer.
-    #[error("the connection to {server} broke")]
+    /// The connection closed before the response was complete.
+    #[error("lost the connection to {server}")]
     Cut {
-        /// Host and port.
         server: String,
-        /// Why.
         #[source]
         source: Box<dyn Error + Send + Sync>,
     },
-    /// Neither took bytes nor answered.
-    #[error("{server} has done nothing for {seconds} s")]
+    /// The server neither read request data nor responded.
+    #[error("timed out: {server} made no progress for {seconds} s")]
     Silent {
-        /// Host and port.
         server: String,
-        /// For how long.
         seconds: u64,
     },
-    /// The registry said no.
-    #[error("{registry} refused {what}: {why}")]
+    /// The registry returned an error status.
+    #[error("{registry} rejected {what}: {why}")]
     Refused {
-        /// The registry.
         registry: String,
-        /// What was asked of it.
+        /// What was rejected, such as "a blob".
         what: &'static str,
-        /// HTTP status.
         status: u16,
-        /// Its own words.
+        /// The registry's error message.
         why: String,
     },
-    /// The registry wants to know who asks.
-    #[error("{registry} wants credentials, and there are none for it")]
+    #[error("{registry} requires authentication, but no credentials were found")]
     NoCredentials {
-        /// The registry.
         registry: String,
     },
-    /// An answer that the specification does not allow.
-    #[error("{registry} {what}")]
+    /// A URL or response is invalid under the distribution specification.
+    #[error("{registry}: {what}")]
     Answer {
-        /// The registry.
         registry: String,
-        /// What is wrong.
         what: String,
     },
-    /// A file with certificates or credentials cannot be used.
+    /// A certificate, auth or blob file cannot be read or parsed.
     #[error("cannot use {path}")]
     File {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: Box<dyn Error + Send + Sync>,
     },
-    /// A credential helper failed.
-    #[error("no credentials for {registry}")]
+    #[error("the credential helper for {registry} failed")]
     Helper {
-        /// The registry.
         registry: String,
-        /// Why.
         #[source]
         source: CommandError,
     },
 }
 
 impl RegistryError {
-    /// Whether the same request may succeed in a moment.
+    /// Returns whether retrying the request may succeed.
     pub(super) fn is_passing(&self) -> bool {
         match self {
             Self::Connect { .. } | Self::Cut { .. } | Self::Silent { .. } => true,
@@ -121,13 +100,13 @@ impl Failure for RegistryError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Image(source) => source.hint(),
-            Self::Plain { .. } => Some("`--plain-http` sends without encryption, credentials too".to_owned()),
-            Self::Tls { .. } => Some("`--ca FILE` names the certificate of its authority".to_owned()),
+            Self::Plain { .. } => Some("pass `--plain-http` to push without encryption; credentials are then sent in clear text too".to_owned()),
+            Self::Tls { .. } => Some("if the registry uses a private CA, pass its certificate with `--ca FILE`".to_owned()),
             Self::NoCredentials { registry } => {
-                Some(format!("`skopeo login {registry}` or `docker login {registry}` keeps them"))
+                Some(format!("log in with `skopeo login {registry}` or `docker login {registry}`"))
             }
             Self::Refused { status: 401 | 403, registry, .. } => {
-                Some(format!("`skopeo login {registry}` as somebody who may write there"))
+                Some(format!("run `skopeo login {registry}` with an account that has push access to the repository"))
             }
             _ => None,
         }

@@ -1,4 +1,5 @@
-//! Requests to registries and the servers beside them: HTTP/1.1, over TLS or not. Owns connections; the last one is kept.
+//! An HTTP/1.1 client for registries and their token and storage servers, with optional TLS. It keeps the last
+//! connection open for reuse.
 
 use super::error::RegistryError;
 use crate::oci::Blob;
@@ -33,33 +34,33 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-/// The certificates of the system's authorities: Debian and its relatives, Fedora, openSUSE, Alpine.
+/// Paths of the system CA bundle on Debian, Fedora, openSUSE and Alpine.
 const SYSTEM_CERTIFICATES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
-/// For a connection with its handshake.
+/// Timeout for connecting, including the TLS handshake.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(30);
-/// A server that neither takes bytes nor answers for this long is given up. Some move a large layer before they answer.
+/// How long a request with a body may make no progress. Some registries move a large layer to storage before they
+/// respond.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// The same for one that has nothing to move.
+/// Timeout for a request without a body.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
-/// Limit on a file of certificates, in bytes. The bundles of distributions have 250 KiB.
+/// Size limit for a certificate file. Distribution bundles are about 250 KiB.
 const MAX_PEM_BYTES: u64 = 4 << 20;
-/// Files are read in pieces of this size.
 const PIECE_BYTES: usize = 256 << 10;
-/// The longest answer that is read: a token, or a list of errors.
+/// Size limit for a response body, which is a token or a list of errors.
 const MAX_ANSWER_BYTES: usize = 1 << 20;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 
-/// Where a server listens.
+/// The scheme, host and port of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Server {
     pub is_tls: bool,
-    /// A name or an address, without brackets.
+    /// A hostname or an IP address without brackets.
     pub host: String,
     port: Option<u16>,
 }
@@ -79,7 +80,7 @@ impl Server {
         self.port.unwrap_or(if self.is_tls { 443 } else { 80 })
     }
 
-    /// Whether it is on this host.
+    /// Returns whether the host is `localhost` or a loopback address.
     pub fn is_local(&self) -> bool {
         self.host == "localhost" || self.host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
     }
@@ -91,17 +92,17 @@ impl std::fmt::Display for Server {
     }
 }
 
-/// What is sent with a request.
+/// A request body.
 #[derive(Clone)]
 pub(super) enum Payload<'a> {
     Nothing,
-    /// Bytes of this media type.
+    /// The contents and their media type.
     Bytes(&'a [u8], &'a str),
-    /// A part of a file. The function hears how much of it is on its way.
+    /// A blob streamed from a file. The callback receives the number of bytes read so far.
     Blob(&'a Blob, Arc<dyn Fn(u64) + Send + Sync>),
 }
 
-/// A whole answer.
+/// A response with its body fully read.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub status: StatusCode,
@@ -118,24 +119,23 @@ impl Answer {
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Sends requests.
 pub(super) struct Client {
     tls: TlsConnector,
     idle: Option<(Server, SendRequest<Body>)>,
 }
 
 impl Client {
-    /// Trusts the system's authorities and those in `more`, PEM.
+    /// Creates a client that trusts the system CAs and the certificates in the given PEM files.
     pub fn new(more: &[PathBuf]) -> Result<Self, RegistryError> {
         let mut roots = RootCertStore::empty();
         if let Some(path) = SYSTEM_CERTIFICATES.map(Path::new).into_iter().find(|path| path.exists()) {
-            // Some systems have certificates that no longer can be parsed.
+            // Skip legacy certificates in the system bundle that rustls cannot parse.
             roots.add_parsable_certificates(certificates(path)?);
         }
         for path in more {
             let found = certificates(path)?;
             if found.is_empty() {
-                return Err(unusable(path, "it has no certificate (PEM)"));
+                return Err(unusable(path, "the file contains no PEM certificate"));
             }
             for certificate in found {
                 roots.add(certificate).map_err(|e| unusable(path, e))?;
@@ -150,7 +150,7 @@ impl Client {
         Ok(Self { tls: TlsConnector::from(Arc::new(config)), idle: None })
     }
 
-    /// Connects; the next request to this server uses it.
+    /// Opens a connection and keeps it for the next request to `server`.
     pub async fn connect(&mut self, server: &Server) -> Result<(), RegistryError> {
         self.idle = Some((server.clone(), self.connection(server).await?));
         Ok(())
@@ -162,7 +162,7 @@ impl Client {
             |_| RegistryError::Connect { server: server.to_string(), source: io::ErrorKind::TimedOut.into() };
         let stream = opened.map_err(late)??;
         let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|e| cut(server, e))?;
-        // It ends with the sender; its errors reach the request that meets them.
+        // The task exits when the sender is dropped. Its errors surface in the affected request.
         tokio::spawn(connection);
         Ok(sender)
     }
@@ -186,7 +186,7 @@ impl Client {
         Ok(Box::new(stream))
     }
 
-    /// Sends a request and reads the answer.
+    /// Sends a request and reads the entire response.
     pub async fn send(
         &mut self,
         method: &Method,
@@ -194,10 +194,10 @@ impl Client {
         payload: Payload<'_>,
         authorization: Option<&HeaderValue>,
     ) -> Result<Answer, RegistryError> {
-        // Without the path, which may hold a secret.
+        // Leave the path out of errors, because it may contain a secret.
         let registry = to.host().unwrap_or_default();
         let bad = |what: &str| RegistryError::Answer { registry: registry.to_owned(), what: what.to_owned() };
-        let server = Server::of(to).ok_or_else(|| bad("is not the address of a server"))?;
+        let server = Server::of(to).ok_or_else(|| bad("not an HTTP or HTTPS URL"))?;
         let moved = Arc::new(AtomicU64::new(0));
         let path = to.path_and_query().map_or("/", |path| path.as_str());
         let mut request = Request::builder().method(method).uri(path);
@@ -215,7 +215,7 @@ impl Client {
                 .header(header::CONTENT_LENGTH, blob.size)
                 .body(file(blob, Arc::clone(&moved), report).await?),
         };
-        let request = request.map_err(|_| bad("has no valid address"))?;
+        let request = request.map_err(|_| bad("invalid request URL"))?;
         let mut sender = match self.idle.take() {
             Some((to, sender)) if to == server && !sender.is_closed() => sender,
             _ => self.connection(&server).await?,
@@ -250,7 +250,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, RegistryErr
     all.collect::<Result<_, _>>().map_err(|e| unusable(path, e))
 }
 
-/// Waits for as long as bytes move.
+/// Runs `work`, and fails if the `progress` counter does not change for `idle_timeout`.
 async fn watched<T>(
     server: &Server,
     moved: &AtomicU64,
@@ -275,7 +275,7 @@ fn full(bytes: &[u8]) -> Body {
     Full::new(Bytes::copy_from_slice(bytes)).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// The part of a file as a body.
+/// Returns a body that streams a blob from its file.
 async fn file(
     blob: &Blob,
     moved: Arc<AtomicU64>,

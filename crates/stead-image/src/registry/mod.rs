@@ -1,8 +1,8 @@
-//! Sends container images to registries, by the API of the OCI distribution specification.
+//! Pushes container images to registries, following the OCI distribution specification.
 //!
-//! An image goes as it is in its layout ([`Packed`]), so its digest is the same there. What the registry has already is not
-//! sent again; a blob whose connection breaks is sent anew. Each blob goes in one request, as containerd does it: some
-//! registries take no pieces, and the most used one cannot go on with a piece that was cut.
+//! An image is pushed byte for byte ([`RawImage`]), so it keeps its digest. Blobs that the registry already has are
+//! skipped. Like containerd, Stead uploads each blob in a single request and restarts it if the connection breaks: some
+//! registries do not accept chunked uploads, and the most widely used one cannot resume an interrupted chunk.
 
 mod challenge;
 mod credentials;
@@ -23,52 +23,48 @@ use serde::{Deserialize, Serialize};
 use std::{path::PathBuf, sync::Arc, time::Duration};
 use stead_model::Digest;
 
-/// Pauses before what failed is tried again, in seconds: a registry that restarts is back within them.
+/// Delays between retries, in seconds. Together they cover a registry restart.
 const PAUSES_S: [u64; 5] = [0, 1, 2, 4, 8];
-/// The longest text of a registry that an error shows, in characters.
+/// Maximum length of a registry's error message, in characters.
 const SHOWN_CHARS: usize = 500;
 
 type Result<T, E = RegistryError> = std::result::Result<T, E>;
 
-/// How registries are reached.
+/// Options for connecting and authenticating to registries.
 #[derive(Debug, Clone, Default)]
 pub struct Access {
-    /// Files with certificates (PEM) that are trusted besides the system's.
+    /// PEM files with CA certificates to trust in addition to the system's.
     pub certificates: Vec<PathBuf>,
-    /// No TLS. Without this, only a server on this host may do without.
+    /// Whether to use HTTP instead of HTTPS. Otherwise only a registry on localhost may fall back to HTTP.
     pub plain_http: bool,
-    /// Files with credentials, as podman and Docker keep them; the first that has some counts.
+    /// Auth files in the format of podman or Docker. The first one with matching credentials is used.
     pub credentials: Vec<PathBuf>,
 }
 
-/// What happens during a push.
+/// Progress of a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// So many bytes of the image's are there or on their way.
+    /// The number of bytes that have been uploaded or skipped so far.
     At(u64),
-    /// Something failed and is tried again.
+    /// A request failed with this error and will be retried.
     Again(String),
 }
 
-/// What a push has done.
+/// The result of a push.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Pushed {
-    /// Registry and path.
+    /// The repository, as `registry/path`.
     pub repository: String,
-    /// Its tag there.
     pub tag: String,
-    /// Digest of its manifest: `REPOSITORY@DIGEST` names it for good.
+    /// Digest of the manifest. `REPOSITORY@DIGEST` is an immutable reference to the image.
     pub digest: Digest,
-    /// Bytes of blobs that were sent.
+    /// Total size of the uploaded blobs.
     pub sent_bytes: u64,
-    /// Bytes of blobs that were there.
+    /// Total size of the blobs that the registry already had.
     pub kept_bytes: u64,
 }
 
-/// Sends an image to a registry, under a tag.
-///
-/// # Errors
-/// The registry cannot be reached, or refuses it; [`RegistryError`] says in its own words why.
+/// Pushes an image to `repository` under `tag`, retrying transient failures.
 pub async fn push(
     image: &Packed,
     repository: &str,
@@ -90,13 +86,13 @@ pub async fn push(
     Ok(Pushed { repository, tag, digest, sent_bytes, kept_bytes })
 }
 
-/// A repository of a registry.
+/// A client for one repository in a registry.
 struct Registry<'a> {
     client: Client,
     server: Server,
     /// `https://HOST/v2/PATH`.
     base: String,
-    /// Registry and path, as images are named.
+    /// The repository, as `registry/path`.
     repository: &'a str,
     access: &'a Access,
     authorization: Option<HeaderValue>,
@@ -110,14 +106,14 @@ impl<'a> Registry<'a> {
         report: Arc<dyn Fn(Event) + Send + Sync>,
     ) -> Result<Self> {
         let (host, path) = repository.split_once('/').unwrap_or((repository, ""));
-        // Images have another name for it than the network.
+        // Docker Hub's API host differs from its name in image references.
         let host = if host == "docker.io" { "registry-1.docker.io" } else { host };
         let mut client = Client::new(&access.certificates)?;
         let at = |scheme: &str| {
             let base = format!("{scheme}://{host}/v2/{path}");
             let server = base.parse().ok().and_then(|base| Server::of(&base));
             let invalid =
-                || RegistryError::Answer { registry: host.to_owned(), what: "is not a server".to_owned() };
+                || RegistryError::Answer { registry: host.to_owned(), what: "invalid registry address".to_owned() };
             Ok::<_, RegistryError>((server.ok_or_else(invalid)?, base))
         };
         let (mut server, mut base) = at(if access.plain_http { "http" } else { "https" })?;
@@ -131,12 +127,12 @@ impl<'a> Registry<'a> {
         Ok(Self { client, server, base, repository, access, authorization: None, report })
     }
 
-    /// Its name.
+    /// Returns the registry's host as written in the image reference.
     fn name(&self) -> String {
         self.repository.split('/').next().unwrap_or_default().to_owned()
     }
 
-    /// Does something again that fails for reasons that may pass.
+    /// Runs `work`, retrying it after transient errors.
     async fn patiently<T>(&mut self, mut work: impl AsyncFnMut(&mut Self) -> Result<T>) -> Result<T> {
         for pause in PAUSES_S {
             match work(self).await {
@@ -148,10 +144,12 @@ impl<'a> Registry<'a> {
         work(self).await
     }
 
-    /// Sends a blob unless it is there; whether it was sent. `before` are the image's bytes before it.
+    /// Uploads a blob unless the registry has it, and returns whether it was uploaded. `before` is the progress in
+    /// bytes before this blob.
     async fn blob(&mut self, blob: &Blob, before: u64) -> Result<bool> {
         let address = self.address(&format!("/blobs/{}", blob.digest))?;
-        // Some answer with the address of their storage. A refusal has no words here; the next request gets them.
+        // A redirect to blob storage also means that the blob exists. A HEAD response has no error body, so let the
+        // next request report any rejection.
         let there = self.ask(&Method::HEAD, &address, Payload::Nothing).await?.status;
         if there.is_success() || there.is_redirection() {
             return Ok(false);
@@ -160,7 +158,7 @@ impl<'a> Registry<'a> {
         let answer = self.ask(&Method::POST, &begin, Payload::Nothing).await?;
         self.accepted(&answer, "an upload")?;
         let place = answer.header(header::LOCATION).and_then(|place| upload(&begin, place, &blob.digest));
-        let place = place.ok_or_else(|| self.answered("gives no usable address for uploads"))?;
+        let place = place.ok_or_else(|| self.answered("the upload location is missing or unusable"))?;
         let report = Arc::clone(&self.report);
         let payload = Payload::Blob(blob, Arc::new(move |sent| report(Event::At(before + sent))));
         let answer = self.ask(&Method::PUT, &place, payload).await?;
@@ -168,25 +166,25 @@ impl<'a> Registry<'a> {
         Ok(true)
     }
 
-    /// Sends the manifest, which makes an image of the blobs.
+    /// Uploads the manifest, which completes the push.
     async fn manifest(&mut self, image: &Packed, tag: &str) -> Result<()> {
         let address = self.address(&format!("/manifests/{tag}"))?;
         let payload = Payload::Bytes(&image.manifest, &image.media_type);
         let answer = self.ask(&Method::PUT, &address, payload).await?;
-        self.accepted(&answer, "the image's manifest")
+        self.accepted(&answer, "the image manifest")
     }
 
     fn address(&self, path: &str) -> Result<Uri> {
-        format!("{}{path}", self.base).parse().map_err(|_| self.answered("cannot have such a name"))
+        format!("{}{path}", self.base).parse().map_err(|_| self.answered("invalid repository name or tag"))
     }
 
     fn answered(&self, what: &str) -> RegistryError {
         RegistryError::Answer { registry: self.name(), what: what.to_owned() }
     }
 
-    /// Sends a request; when the registry wants to know who asks, again with the answer to that.
+    /// Sends a request. If the registry responds with 401, authenticates and sends it again.
     async fn ask(&mut self, method: &Method, to: &Uri, payload: Payload<'_>) -> Result<Answer> {
-        // Storage elsewhere has its secret in the address, and gets no other.
+        // Never send registry credentials to another server. External storage URLs carry their own signature.
         let is_own = Server::of(to).as_ref() == Some(&self.server);
         let authorization = self.authorization.as_ref().filter(|_| is_own);
         let answer = self.client.send(method, to, payload.clone(), authorization).await?;
@@ -196,7 +194,7 @@ impl<'a> Registry<'a> {
         self.client.send(method, to, payload, self.authorization.as_ref()).await
     }
 
-    /// Finds out how to answer to a refusal; whether there is something new to say.
+    /// Handles an authentication challenge. Returns whether there are new credentials to retry with.
     async fn authorize(&mut self, refusal: &Answer) -> Result<bool> {
         let challenges = refusal.headers.get_all(header::WWW_AUTHENTICATE).iter();
         let mut known = challenges.filter_map(|value| Challenge::parse(value.to_str().ok()?));
@@ -206,17 +204,17 @@ impl<'a> Registry<'a> {
             (Challenge::Bearer { realm, service }, credentials) => {
                 format!("Bearer {}", self.token(&realm, service.as_deref(), credentials.as_ref()).await?)
             }
-            // The password was refused. A token may only have expired.
+            // The password has already been rejected. In contrast, a rejected token may simply have expired.
             (Challenge::Basic, _) if self.authorization.is_some() => return Ok(false),
             (Challenge::Basic, Some(Credentials::Password { user, password })) => basic(&user, &password),
             (Challenge::Basic, _) => return Err(RegistryError::NoCredentials { registry: self.name() }),
         };
         self.authorization =
-            Some(secret(&value).ok_or_else(|| self.answered("gives a token that cannot be sent"))?);
+            Some(secret(&value).ok_or_else(|| self.answered("the token is not a valid header value"))?);
         Ok(true)
     }
 
-    /// Asks the registry's server of tokens for one that allows to push.
+    /// Requests a token with push access from the registry's token server.
     async fn token(
         &mut self,
         realm: &str,
@@ -230,11 +228,11 @@ impl<'a> Registry<'a> {
         }
         let server = realm.parse().ok().and_then(|realm| Server::of(&realm));
         if !server.is_some_and(|server| server.is_tls || !self.server.is_tls) {
-            return Err(self.answered("gives tokens only without TLS"));
+            return Err(self.answered("the token server does not use TLS"));
         }
         let joint = if realm.contains('?') { '&' } else { '?' };
         let address =
-            |text: String| text.parse().map_err(|_| self.answered("gives no valid address for tokens"));
+            |text: String| text.parse().map_err(|_| self.answered("invalid token server URL"));
         let answer = match credentials {
             Some(Credentials::Refresh(token)) => {
                 let form = format!(
@@ -254,9 +252,9 @@ impl<'a> Registry<'a> {
                 self.client.send(&Method::GET, &to, Payload::Nothing, authorization.as_ref()).await?
             }
         };
-        self.accepted(&answer, "a token")?;
+        self.accepted(&answer, "the token request")?;
         let given: Token = serde_json::from_slice(&answer.body).unwrap_or_default();
-        given.token.or(given.access_token).ok_or_else(|| self.answered("answers without a token"))
+        given.token.or(given.access_token).ok_or_else(|| self.answered("the token response contains no token"))
     }
 
     fn accepted(&self, answer: &Answer, what: &'static str) -> Result<()> {
@@ -268,8 +266,10 @@ impl<'a> Registry<'a> {
     }
 }
 
-/// Where a blob is sent, by the `Location` in the answer from `own`. Behind a proxy some registries give their own scheme
-/// and port, so on the same host only the path counts; to others nothing may go unencrypted that did not before.
+/// Returns the upload URL for a blob, given the `Location` header in the response from `own`.
+///
+/// A registry behind a proxy may report its internal scheme and port, so only the path is used if the host is the same.
+/// Returns `None` for a downgrade from HTTPS to HTTP on another host.
 fn upload(own: &Uri, location: &str, digest: &Digest) -> Option<Uri> {
     let given: Uri = location.parse().ok()?;
     let path = given.path_and_query()?.as_str();
@@ -283,14 +283,14 @@ fn upload(own: &Uri, location: &str, digest: &Digest) -> Option<Uri> {
     format!("{scheme}://{authority}{path}{joint}digest={digest}").parse().ok()
 }
 
-/// What a server of tokens answers.
+/// A token server's response.
 #[derive(Default, Deserialize)]
 struct Token {
     token: Option<String>,
     access_token: Option<String>,
 }
 
-/// What a registry answers when it refuses.
+/// A registry's error response.
 #[derive(Default, Deserialize)]
 struct Refusal {
     #[serde(default)]
@@ -305,7 +305,7 @@ struct Reason {
     message: String,
 }
 
-/// Why a registry refused, in its own words, fit for a terminal.
+/// Extracts the registry's error message, truncated and without control characters.
 fn reason(answer: &Answer) -> String {
     let refusal: Refusal = serde_json::from_slice(&answer.body).unwrap_or_default();
     let one = |reason: &Reason| match (reason.message.as_str(), reason.code.as_str()) {
@@ -322,14 +322,14 @@ fn basic(user: &str, password: &str) -> String {
     format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
 }
 
-/// A header's value that is never shown.
+/// Returns a header value that is hidden from debug output.
 fn secret(text: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::from_str(text).ok()?;
     value.set_sensitive(true);
     Some(value)
 }
 
-/// Text as a value in a query or form.
+/// Percent-encodes a query or form value.
 fn encoded(text: &str) -> String {
     let letter = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
@@ -349,8 +349,10 @@ mod tests {
     use std::sync::Mutex;
     use tokio::net::TcpListener;
 
-    /// A registry on loopback. `answer` gets the number of equal requests before, and `METHOD PATH AUTHORIZATION`; it gives a
-    /// status, the name of a header, and that header's value, which is the body, too. `HERE` is the registry's address.
+    /// Starts a fake registry on loopback.
+    ///
+    /// The callback receives the number of identical earlier requests and `METHOD PATH AUTHORIZATION`. It returns a
+    /// status, a header name and a header value, which is also the body. `HERE` is replaced by the registry's address.
     async fn registry(
         answer: impl Fn(usize, &str) -> (u16, &'static str, &'static str) + Send + Sync + 'static,
     ) -> (String, Arc<Mutex<Vec<String>>>) {
@@ -373,7 +375,7 @@ mod tests {
                 let (stream, _) = listener.accept().await.unwrap();
                 let answer = service_fn(async |request: Request<Incoming>| {
                     let answer = service(&request);
-                    // A client that is still sending would not hear it.
+                    // Drain the body first, or a client that is still sending would miss the response.
                     let _ = request.into_body().collect().await;
                     answer
                 });
@@ -383,7 +385,7 @@ mod tests {
         (address, asked)
     }
 
-    /// An image with one blob.
+    /// Returns an image with one blob.
     fn image(dir: &std::path::Path) -> Packed {
         let path = dir.join("blob");
         std::fs::write(&path, b"xxabc").unwrap();
@@ -407,7 +409,7 @@ mod tests {
             match (line.split_once(' ').unwrap().0, line.ends_with("Bearer good")) {
                 ("GET", _) => (200, "x-token", r#"{"token":"good"}"#),
                 ("HEAD", true) => (200, "x-there", "yes"),
-                // It has expired.
+                // The first PUT gets a 401, as if the token had expired.
                 ("PUT", true) if before > 0 => (201, "x-made", "yes"),
                 _ => (401, "www-authenticate", r#"Bearer realm="http://HERE/token",service="a b""#),
             }
@@ -441,7 +443,7 @@ mod tests {
             })
             .await;
         let error = pushed(&address, dir.path()).await.unwrap_err();
-        let expected = format!("{address} refused the image's manifest: only [1mpigs (DENIED)");
+        let expected = format!("{address} rejected the image manifest: only [1mpigs (DENIED)");
         assert_eq!(error.to_string(), expected);
         assert_eq!(asked.lock().unwrap().len(), 7);
     }

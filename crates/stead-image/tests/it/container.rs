@@ -1,4 +1,4 @@
-//! Container images: built twice, read back as a base, and by a tool that is not ours.
+//! Tests that container images are reproducible, usable as a base, and readable by skopeo.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, process::Command};
 use stead_image::{BuildOutcome, BuildRequest, Store, build, plan};
@@ -60,12 +60,12 @@ fn a_container_image_is_the_same_twice_and_a_base_for_others() {
     assert_eq!(first.digest, bench.build(&two, RECIPE).digest);
     assert_eq!(
         first.warnings,
-        ["/usr/local/bin/pause needs /bin/sh, which the image does not have: it will not run"]
+        ["/usr/local/bin/pause will not run: it requires /bin/sh, which is not in the image"]
     );
     assert!(plan(&one, &bench.request(RECIPE)).unwrap().is_done());
     let again = bench.build(&one, RECIPE);
     assert!(again.reused && again.steps.iter().all(|s| s.cached), "{:?}", again.steps);
-    // Another configuration is another image of the same root.
+    // Changing only the configuration changes the image digest.
     let other = bench.build(&two, &RECIPE.replace("--quietly", "--loudly"));
     assert_ne!(other.digest, first.digest);
     two.gc(&Default::default()).unwrap();
@@ -109,7 +109,7 @@ fn skopeo_reads_it_as_an_oci_layout_and_as_docker_save_writes() {
     let container = outcome.manifest.container.unwrap();
     let manifest = inspect("oci-archive", ":v1", &["--format", "{{json .}}"]);
     assert_eq!(manifest["Digest"], container.manifest.as_str());
-    // Copying checks the digests of the layer, packed and unpacked.
+    // skopeo verifies both the compressed and the uncompressed layer digests when it copies.
     let to = format!("oci:{}:x", bench.path("copy").display());
     let from = format!("docker-archive:{}:registry.test/k8s/pause:3.10", archive.display());
     let out = Command::new("skopeo").args(["copy", "--insecure-policy", &from, &to]).output().unwrap();

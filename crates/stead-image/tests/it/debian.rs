@@ -1,10 +1,10 @@
-//! The builder against the real mirror: needs root, mmdebstrap and a mirror that answers.
+//! Builds Debian bases from the real mirror. Requires root, mmdebstrap and network access to the mirror.
 
 use std::{fs, path::Path, process::Command};
 use stead_image::{BuildRequest, ImageError, Store, build, bzimage, cpio, digest};
 use stead_model::Failure;
 
-/// Whether a test cannot run here; prints the reason.
+/// Returns true and prints the reason if the test has to be skipped.
 fn cannot_run(test: &str) -> bool {
     if !rustix::process::geteuid().is_root() {
         println!("SKIP {test}: not root");
@@ -27,8 +27,8 @@ fn recipe(dir: &Path, yaml: &str) -> BuildRequest {
     BuildRequest::new(dir.join("r.yaml"), dir.join("stead-node"))
 }
 
-/// Builds the whole image twice, in two stores, with packages that generate keys when installed: every bit is the same,
-/// the kernel has a PVH entry, the initrd has modules in a valid order, and the layers contain them.
+/// Builds the image in two stores, with packages that generate keys on install. Checks that the results are identical,
+/// that the kernel has a PVH entry point, and that the initrd lists its modules in dependency order.
 #[test]
 fn a_debian_image_has_no_secrets_and_is_bit_identical_when_built_twice() {
     const TEST: &str = "a_debian_image_has_no_secrets_and_is_bit_identical_when_built_twice";
@@ -83,15 +83,15 @@ fn a_debian_image_has_no_secrets_and_is_bit_identical_when_built_twice() {
     assert!(!first.manifest.packages.contains_key("initramfs-tools"));
 }
 
-/// Host name during the builds: a name that does not occur by chance.
+/// A distinctive hostname for the build, so that any leak into the image can be found.
 const BUILD_HOST: &str = "stead-test-builder";
 
-/// Runs `f` with this host name.
+/// Runs `f` with the hostname set to [`BUILD_HOST`].
 #[allow(unsafe_code)]
 fn on_build_host<T: Send>(f: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
-            // SAFETY: a new UTS namespace takes no file descriptors away, and this thread only runs `f`.
+            // SAFETY: unsharing the UTS namespace does not affect file descriptors, and this thread only runs `f`.
             unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::NEWUTS) }.unwrap();
             rustix::system::sethostname(BUILD_HOST.as_bytes()).unwrap();
             f()
@@ -100,7 +100,7 @@ fn on_build_host<T: Send>(f: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// The base has no keys and no trace of the build host; the steps in the files' layer generate the keys.
+/// Checks that the base contains neither keys nor the build host's name, and that the boot steps generate the keys.
 fn nothing_of_the_build_host(base: &Path, files: &Path, dir: &Path) {
     let unpack = |layer: &Path, to: &Path| {
         let status =
@@ -120,16 +120,16 @@ fn nothing_of_the_build_host(base: &Path, files: &Path, dir: &Path) {
     };
     assert_eq!(keys(), Vec::<String>::new());
     let found = Command::new("grep").args(["-rlF", "--", BUILD_HOST]).arg(&root).output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&found.stdout), "", "files that name the build host");
+    assert_eq!(String::from_utf8_lossy(&found.stdout), "", "these files contain the build host's name");
 
     let json = fs::read_to_string(declared.join("usr/lib/stead/system.json")).unwrap();
     let system: stead_model::recipe::SystemSpec = serde_json::from_str(&json).unwrap();
     let steps: Vec<&str> = system.onboot.iter().map(|o| o.name.as_str()).collect();
     assert_eq!(steps, ["ssh-host-keys", "snakeoil-certificate"]);
-    // These programs need nothing else of a running system.
+    // The boot steps need only /dev/null to run in a chroot.
     let null = (rustix::fs::FileType::CharacterDevice, rustix::fs::makedev(1, 3));
     rustix::fs::mknodat(rustix::fs::CWD, root.join("dev/null"), null.0, 0o666.into(), null.1).unwrap();
-    // The second run is a boot that finds the keys: nothing changes.
+    // The second run simulates a later boot, which must keep the existing keys.
     let contents = |names: &[String]| -> Vec<Vec<u8>> {
         let read = |n: &String| {
             ["etc/ssh", "etc/ssl/private", "etc/ssl/certs"]
@@ -166,7 +166,7 @@ fn mistakes_and_dead_mirrors_are_distinguished() {
     let store = Store::open(&dir.path().join("s")).unwrap();
     let fails = |yaml: &str| build(&store, &recipe(dir.path(), yaml), &mut |_| ()).unwrap_err();
 
-    // Nothing listens on port 9 of this host.
+    // Nothing listens on local port 9.
     let e = fails("name: d\nbase: {debian: {suite: trixie, mirror: \"http://127.0.0.1:9/debian\"}}\n");
     assert!(matches!(e, ImageError::Mirror { .. }) && !e.is_bad_input(), "{e}");
 
@@ -176,7 +176,7 @@ fn mistakes_and_dead_mirrors_are_distinguished() {
         return;
     }
     assert!(e.is_bad_input(), "{e}");
-    assert_eq!(e.to_string(), "no package stead-no-such-package in Debian trixie");
+    assert_eq!(e.to_string(), "package stead-no-such-package not found in Debian trixie");
 
     let e = fails("name: d\nbase: {debian: {suite: stead-no-such-suite}}\n");
     assert!(e.is_bad_input() && e.to_string().contains("stead-no-such-suite"), "{e}");
@@ -184,7 +184,7 @@ fn mistakes_and_dead_mirrors_are_distinguished() {
     for sub in ["images", "blobs/sha256", "tmp"] {
         let left: Vec<_> =
             fs::read_dir(store.dir().join(sub)).unwrap().map(|e| e.unwrap().file_name()).collect();
-        // stead-node is a finished step; the base is not.
+        // The stead-node step has completed, so one blob may remain.
         assert!(sub == "blobs/sha256" && left.len() <= 1 || left.is_empty(), "{sub}: {left:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Layers with hard links, merged by Stead and unpacked in turn by GNU tar, give the same tree, link for link.
+//! Differential test: merging layers with hard links gives the same tree as unpacking them in order with GNU tar.
 
 use proptest::{collection::vec, prelude::*, test_runner::TestRunner};
 use std::{
@@ -17,14 +17,14 @@ use stead_image::{
 };
 use stead_model::Failure;
 
-/// Paths that hold files and links. `d` and `e` are directories, or files in their place.
+/// Paths for files and links. `d` and `e` are usually directories, but a file may replace them.
 const FILES: [&str; 6] = ["a", "b", "c", "d/a", "d/b", "e/a"];
 const DIRECTORIES: [&str; 2] = ["d", "e"];
 
 #[derive(Debug, Clone)]
 enum Op {
     File(usize),
-    /// A file where there may be a directory.
+    /// A file that replaces a directory.
     FileOver(usize),
     Link(usize, usize),
     Symlink(usize),
@@ -48,7 +48,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// A layer, or a part of one, as a tar: each file with contents of its own.
+/// Returns the operations as a tar. Every file has unique contents.
 fn layer<'a>(number: usize, ops: impl Iterator<Item = (usize, &'a Op)>) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (at, op) in ops {
@@ -114,8 +114,8 @@ fn remove(path: &Path) {
     }
 }
 
-/// Applies a layer as an engine does: for each entry, remove what is in its way and unpack with GNU tar; then remove
-/// the lower names that are hidden.
+/// Applies a layer the way a container runtime does. For each entry, removes whatever is in the way and unpacks it with
+/// GNU tar. Then applies the whiteouts.
 fn apply(number: usize, ops: &[Op], dir: &Path) {
     let mut own = BTreeSet::new();
     for (at, op) in ops.iter().enumerate() {
@@ -157,7 +157,7 @@ fn apply(number: usize, ops: &[Op], dir: &Path) {
     }
 }
 
-/// Each path with its kind; files and links with all their names.
+/// Describes each path: its type, its contents and all hard links to it.
 fn tree(dir: &Path) -> BTreeMap<String, String> {
     let (mut all, mut groups) = (BTreeMap::new(), BTreeMap::<u64, Vec<String>>::new());
     for path in FILES.iter().chain(&DIRECTORIES) {
@@ -178,7 +178,7 @@ fn tree(dir: &Path) -> BTreeMap<String, String> {
     for names in groups.values() {
         for name in names {
             let links = fs::symlink_metadata(dir.join(name)).unwrap().nlink();
-            assert_eq!(links, names.len() as u64, "{name} has names elsewhere");
+            assert_eq!(links, names.len() as u64, "{name} has hard links outside the tree");
             all.get_mut(name).unwrap().push_str(&format!(" {names:?}"));
         }
     }
@@ -190,7 +190,7 @@ fn hard_links_of_merged_layers_are_those_of_layers_unpacked_one_after_another() 
     let mut runner =
         TestRunner::new(ProptestConfig { cases: 60, failure_persistence: None, ..Default::default() });
     let (taken, linked) = (Cell::new(0), Cell::new(0));
-    // Something to link to, replace and remove.
+    // Start with files that later layers can link to, replace and remove.
     let base = [Op::File(0), Op::File(1), Op::Link(2, 0), Op::File(3), Op::Link(4, 3), Op::Link(5, 0)];
     let result = runner.run(&vec(vec(op(), 1..6), 1..4), |mut layers| {
         layers.insert(0, base.to_vec());
@@ -206,7 +206,7 @@ fn hard_links_of_merged_layers_are_those_of_layers_unpacked_one_after_another() 
             .collect();
         let merged = match Merged::of(&sources) {
             Ok(merged) => merged,
-            // E.g. a link to a missing file.
+            // Skip invalid cases, such as a link to a missing file.
             Err(e @ ImageError::Archive { .. }) if e.is_bad_input() => return Ok(()),
             Err(e) => panic!("{e}"),
         };
@@ -231,6 +231,6 @@ fn hard_links_of_merged_layers_are_those_of_layers_unpacked_one_after_another() 
     let (taken, linked) = (taken.get(), linked.get());
     assert!(
         taken > 20 && linked > 20,
-        "{taken} cases were accepted, with {linked} links: too few to prove anything"
+        "too little coverage: only {taken} cases with {linked} links were valid"
     );
 }

@@ -1,4 +1,4 @@
-//! Container images that nodes import at boot: one layer of archives with uncompressed layers, from recipes and layouts.
+//! Tests the layer of container images that nodes import at boot.
 
 use crate::container::{Bench, RECIPE, archive, missing};
 use serde_json::Value;
@@ -10,7 +10,7 @@ use std::{
 use stead_image::{Store, images::build_layer, plan};
 use stead_model::{images::ImageSource, manifest::Layer};
 
-/// The archives in the layer, by name.
+/// Unpacks the layer and returns its archives, sorted by name.
 fn archives(bench: &Bench, store: &Store, layer: &Layer) -> Vec<PathBuf> {
     let root = bench.path(&format!("root-{}", layer.artifact.digest.short()));
     let packed = store.blob(&layer.artifact.digest);
@@ -29,7 +29,7 @@ fn json(archive: &Path, member: &str) -> Value {
     serde_json::from_reader(found.unwrap()).unwrap()
 }
 
-/// Names, and the media type of the only layer.
+/// Returns an archive's image names and the media type of its only layer.
 fn contents(archive: &Path) -> (Vec<String>, String) {
     let index = json(archive, "index.json");
     let manifests = index["manifests"].as_array().unwrap();
@@ -69,7 +69,7 @@ fn images_of_a_cluster_become_one_layer() {
     assert_eq!(contents(&files[1]), (vec!["docker.io/library/app:2".to_owned()], PLAIN.to_owned()));
     assert_eq!(layer(sources.clone()).unwrap().0, first);
 
-    // In another store the same; with a changed recipe another.
+    // The layer is the same in another store, and changes with the recipe.
     let other = Store::open(&bench.path("other")).unwrap();
     let parsed: Vec<ImageSource> = serde_json::from_value(sources.clone()).unwrap();
     assert_eq!(build_layer(&other, &parsed, &bench.path(""), &|_| ()).unwrap().0, first);
@@ -81,7 +81,7 @@ fn images_of_a_cluster_become_one_layer() {
     for (source, expected) in [
         (serde_json::json!([{ "recipe": "none.yaml" }]), "none.yaml does not exist"),
         (serde_json::json!([{ "oci": "r.yaml" }]), "r.yaml"),
-        (serde_json::json!([{ "oci": { "path": "layout.tar", "ref": "v9" } }]), "has no image \"v9\""),
+        (serde_json::json!([{ "oci": { "path": "layout.tar", "ref": "v9" } }]), "image \"v9\" not found"),
     ] {
         let e = layer(source).unwrap_err();
         let chain = stead_os::chain(&e).to_string();
@@ -110,7 +110,7 @@ fn a_node_image_has_its_images_in_a_layer() {
     let files = archives(&bench, &store, &built.manifest.layers[1]);
     assert!(files.len() == 1 && files[0].ends_with("00-pause.tar"), "{files:?}");
     assert!(steps(&request).iter().all(|s| s.cached));
-    // What the next build needs is kept.
+    // Garbage collection keeps the cached steps.
     store.gc(&Default::default()).unwrap();
     assert!(steps(&request).iter().all(|s| s.cached));
 }

@@ -1,4 +1,4 @@
-//! The builder with real tools.
+//! Integration tests that run the image builder with real tools.
 
 mod container;
 mod debian;

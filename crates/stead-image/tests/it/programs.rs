@@ -1,5 +1,7 @@
-//! Programs of a recipe: built by the real Go, unpacked, taken from folders. Nothing is downloaded here; what needs a module
-//! proxy says SKIP when there is none. Downloads are tested in `programs::fetch` and through the command line.
+//! Tests a recipe's programs, built with the real Go toolchain or copied from directories.
+//!
+//! Tests that need a Go module proxy are skipped if it is unreachable. Downloads are covered by the unit tests in
+//! `programs` and by the command-line tests.
 
 use std::{
     fs,
@@ -10,7 +12,7 @@ use std::{
 use stead_image::{BuildOutcome, BuildRequest, ImageError, Progress, Store, build, plan};
 use stead_model::{Failure, GoVersion};
 
-/// Says why a test cannot run here.
+/// Returns true and prints the reason if a required tool is missing.
 fn tools_missing(test: &str, tools: &[&str]) -> bool {
     for tool in tools {
         let version = if *tool == "go" { "version" } else { "-version" };
@@ -25,7 +27,7 @@ fn tools_missing(test: &str, tools: &[&str]) -> bool {
 const SQUASHFS: [&str; 2] = ["mksquashfs", "unsquashfs"];
 const WITH_GO: [&str; 3] = ["mksquashfs", "unsquashfs", "go"];
 
-/// A program that says by which name it was called and which version it has.
+/// A Go program that prints the name it was invoked as and its version.
 const MAIN: &str = "package main\n\nimport (\n\t\"os\"\n\t\"path/filepath\"\n\n\t\"example.com/multi/internal/words\"\n)\n\n\
     var version = \"none\"\n\nfunc main() { print(words.Join(filepath.Base(os.Args[0]), version)) }\n";
 const WORDS: &str = "package words\n\nfunc Join(a, b string) string { return a + \" \" + b + \"\\n\" }\n";
@@ -118,7 +120,7 @@ fn a_go_module_becomes_a_layer_with_all_names_of_its_program() {
         .map(|s| (format!("{}: {} {}", s.name, s.what, s.argv.join(" ")), s.cached))
         .collect();
     let argv = "go build -mod=readonly -trimpath -buildvcs=false -v -gcflags=all=-dwarf=false -ldflags=-s -w -buildid= -X main.version=v1.2.3 -o PROGRAM -- .";
-    let first = (format!("programs:multi: build 1 program of Go module multi {argv}"), false);
+    let first = (format!("programs:multi: build 1 program from Go module multi {argv}"), false);
     assert_eq!(steps, [first, ("programs: pack the programs ".into(), false)]);
 
     let first = bench.build(&one).unwrap();
@@ -135,20 +137,20 @@ fn a_go_module_becomes_a_layer_with_all_names_of_its_program() {
     assert_eq!(meta.permissions().mode() & 0o7777, 0o755);
     assert_eq!(fs::read_link(root.join("opt/bin/api")).unwrap(), Path::new("control"));
 
-    // The same bytes elsewhere, from a copy of the module in another folder.
+    // Building the module from another directory gives the same layer.
     fs::rename(bench.path("multi"), bench.path("moved")).unwrap();
     bench.recipe(&recipe.replace("dir: multi", "dir: moved"));
     let second = bench.build(&two).unwrap();
     assert_eq!(layer(&two, &second).file_name(), layer(&one, &first).file_name());
 
-    // Nothing is done twice; another name does not build again; another source does.
+    // A second build is fully cached. Renaming a link only repacks the layer, but changing the source recompiles.
     assert_eq!(made(&bench.build(&two).unwrap()), Vec::<&str>::new());
     assert!(plan(&two, &bench.request()).unwrap().is_done());
     bench.recipe(&recipe.replace("dir: multi", "dir: moved").replace("etcd", "scheduler"));
     assert_eq!(made(&bench.build(&two).unwrap()), ["programs"]);
     bench.write("moved/internal/words/words.go", WORDS.replace("\" \"", "\"-\""));
     assert_eq!(made(&bench.build(&two).unwrap()), ["programs:moved", "programs"]);
-    // What the image is made of outlives a collection.
+    // Garbage collection keeps the cached steps.
     two.gc(&Default::default()).unwrap();
     assert_eq!(made(&bench.build(&two).unwrap()), Vec::<&str>::new());
 }
@@ -169,27 +171,27 @@ fn what_is_wrong_with_a_go_module_is_said() {
     bench.write("multi/cmd/broken/main.go", "package main\n\nfunc main() { x := 1 }\n");
     says(
         &go("packages: [./cmd/broken]"),
-        "Go package example.com/multi/cmd/broken cannot be built: cmd/broken/main.go:3:15: declared and not used: x",
+        "cannot build Go package example.com/multi/cmd/broken: cmd/broken/main.go:3:15: declared and not used: x",
     );
-    says(&go("packages: [./cmd/none]"), "Go package ./cmd/none cannot be built: ");
-    says(&go("packages: [./internal/words]"), "it is not a main package");
-    says(&go("packages: [.], variables: {main.v: {version_of: a.b/c}}"), "go.mod names no version of a.b/c");
-    says("- go: {dir: nowhere, packages: [.]}\n", "is not a folder");
+    says(&go("packages: [./cmd/none]"), "cannot build Go package ./cmd/none: ");
+    says(&go("packages: [./internal/words]"), "not a main package");
+    says(&go("packages: [.], variables: {main.v: {version_of: a.b/c}}"), "go.mod does not specify a version of a.b/c");
+    says("- go: {dir: nowhere, packages: [.]}\n", "not a directory");
     says("- go: {module: a.b/c, version: v1.0.0, packages: [.]}\n", "go mod download -json a.b/c@v1.0.0");
 
     bench.write("multi/go.mod", "module example.com/multi\ngo 1.21\nrequire a.b/c v1.0.0\n");
-    says(&go("packages: [.]"), "has no go.sum");
+    says(&go("packages: [.]"), "go.sum is missing");
     bench.write("multi/go.sum", "");
     bench.write("multi/cmd/needs/main.go", "package main\n\nimport _ \"a.b/c\"\n\nfunc main() {}\n");
     says(&go("packages: [./cmd/needs]"), "go mod tidy");
     bench.write("multi/go.mod", "module example.com/multi\ngo 1.21\nreplace a.b/c => ../c\n");
-    says(&go("packages: [.]"), "replaces a.b/c by ../c, which lies outside its folder");
+    says(&go("packages: [.]"), "a.b/c is replaced by ../c, which is outside the module's directory");
     bench.write("multi/go.mod", "module example.com/multi\ngo 1.21\n");
     std::os::unix::fs::symlink("/etc/hostname", bench.path("multi/l")).unwrap();
-    says(&go("packages: [.]"), "is a symbolic link");
+    says(&go("packages: [.]"), "symlinks are not allowed");
     fs::remove_file(bench.path("multi/l")).unwrap();
 
-    // A newer Go is this host's to have. Nothing was started: the plan says it, too.
+    // An outdated Go is a host problem, not bad input. Planning already detects it.
     bench.write("multi/go.mod", "module example.com/multi\ngo 1.999\n");
     bench.recipe(&go("packages: [.]"));
     let e = plan(&bench.store("s"), &bench.request()).unwrap_err();
@@ -199,7 +201,7 @@ fn what_is_wrong_with_a_go_module_is_said() {
     );
 }
 
-/// Go is interrupted, and what it started, when the build fails elsewhere.
+/// Go and its children are interrupted when another step fails.
 #[test]
 fn a_base_that_fails_ends_the_go_build() {
     const TEST: &str = "a_base_that_fails_ends_the_go_build";
@@ -207,7 +209,7 @@ fn a_base_that_fails_ends_the_go_build() {
         return;
     }
     let bench = Bench::new();
-    // Many functions take the compiler a while; the base fails at once.
+    // Compiling this many functions takes a while, whereas the base fails immediately.
     let many: String =
         (0..200_000).map(|n| format!("func F{n}(x int) int {{ return x*{n} + F0(x) }}\n")).collect();
     bench.write("multi/big/big.go", format!("package big\n\n{many}"));
@@ -225,7 +227,7 @@ fn a_base_that_fails_ends_the_go_build() {
     });
     let e = result.unwrap_err();
     assert!(stead_os::chain(&e).to_string().contains("base.tar"), "{e}");
-    assert!(started && !done, "Go went on to its end");
+    assert!(started && !done, "the Go build was not interrupted");
 }
 
 #[test]
@@ -243,7 +245,7 @@ fn programs_of_a_path_are_checked() {
     let outcome = bench.build(&store).unwrap();
     assert_eq!(
         outcome.warnings,
-        ["/usr/local/bin/python needs /usr/bin/python9, which the image does not have: it will not run"]
+        ["/usr/local/bin/python will not run: it requires /usr/bin/python9, which is not in the image"]
     );
     let root = bench.path("root");
     unpacked(&layer(&store, &outcome), &root);
@@ -258,23 +260,23 @@ fn programs_of_a_path_are_checked() {
     assert_eq!(names("usr/local/bin"), ["o", "other", "python", "script"]);
     assert_eq!(names("opt/x"), ["script"]);
     let again = bench.build(&store).unwrap();
-    assert_eq!((made(&again), again.warnings.len()), (Vec::new(), 1), "a warning is for every build");
+    assert_eq!((made(&again), again.warnings.len()), (Vec::new(), 1), "a cached build must repeat the warning");
 
     let says = |programs: &str, expected: &str| {
         let e = bench.error(programs);
         assert!(e.is_bad_input() && e.to_string().contains(expected), "{programs}: {e}");
     };
     says("- {path: nowhere}\n", "does not exist");
-    says("- {path: bin, members: [none]}\n", "is not a file: a member of programs");
-    says("- {path: bin/README}\n", "is neither an ELF program of 64 bits nor a script");
-    says("- {path: bin}\n- {path: bin/script, name: python}\n", "/usr/local/bin/python is there twice");
+    says("- {path: bin, members: [none]}\n", "listed in \"members\" but is not a regular file");
+    says("- {path: bin/README}\n", "not a 64-bit ELF executable or a script");
+    says("- {path: bin}\n- {path: bin/script, name: python}\n", "more than one program is installed as /usr/local/bin/python");
     let mut elf = vec![0; 64];
     elf[..6].copy_from_slice(b"\x7fELF\x02\x01");
     elf[0x12] = 243;
     bench.program("riscv/x", &elf);
-    says("- {path: riscv}\n", "is for another architecture");
+    says("- {path: riscv}\n", "built for another architecture");
     fs::create_dir(bench.path("empty")).unwrap();
-    says("- {path: empty}\n", "has no executable file");
+    says("- {path: empty}\n", "contains no executable files");
 }
 
 #[test]
@@ -294,14 +296,15 @@ fn an_instance_has_its_programs_in_its_root() {
     let root = bench.path("root");
     unpacked(&store.blob(&outcome.manifest.instance.as_ref().unwrap().rootfs.digest), &root);
     assert_eq!(fs::read_to_string(root.join("usr/local/bin/tool")).unwrap(), "#!/bin/sh\n");
-    // The test's base has no links of a merged /usr, so its shell is at /usr/bin alone.
+    // This base has no /bin symlink, so the shell exists only in /usr/bin.
     assert_eq!(outcome.warnings.len(), 2, "{:?}", outcome.warnings);
     fs::write(bench.path("bin/tool"), "#!/usr/bin/sh\n").unwrap();
     let outcome = bench.build(&store).unwrap();
     assert_eq!(outcome.warnings.len(), 1, "{:?}", outcome.warnings);
 }
 
-/// The Go that `stead doctor` asks for builds what is shipped, and what the recipes name is in their go.mod files.
+/// Checks that the Go version that `stead doctor` requires can build the shipped recipes, and that the recipes match
+/// their go.mod files.
 #[test]
 fn shipped_recipes_agree_with_their_modules() {
     const TEST: &str = "shipped_recipes_agree_with_their_modules";
@@ -313,12 +316,12 @@ fn shipped_recipes_agree_with_their_modules() {
         let text = fs::read_to_string(images.join(name).join("go.mod")).unwrap();
         assert!(stead_image::programs::gomod::parse(&text).go.unwrap() <= needed, "{name}");
     }
-    // The parts of Kubernetes have its own version, with another number before it.
+    // Each Kubernetes staging module must be v0.X.Y for Kubernetes v1.X.Y.
     let version = &module.require["k8s.io/kubernetes"];
     let expected = format!("v0.{}", version.strip_prefix("v1.").unwrap());
     assert!(module.replace.len() > 30);
     for (part, (by, of)) in &module.replace {
-        assert!(part == by && of.as_ref() == Some(&expected), "{part} => {by} {of:?} beside {version}");
+        assert!(part == by && of.as_ref() == Some(&expected), "{part} => {by} {of:?} does not match Kubernetes {version}");
     }
     if tools_missing(TEST, &["go"]) {
         return;
@@ -338,7 +341,7 @@ fn shipped_recipes_agree_with_their_modules() {
     }
 }
 
-/// A module's own sources and its dependency's come from the proxy; every byte is pinned by one hash.
+/// The module and its dependencies come from the proxy and are pinned by checksums.
 #[test]
 fn a_published_module_is_built_as_it_was_pinned() {
     const TEST: &str = "a_published_module_is_built_as_it_was_pinned";
@@ -356,7 +359,7 @@ fn a_published_module_is_built_as_it_was_pinned() {
         return;
     }
     let bench = Bench::new();
-    // Its one main package is its own test's helper; a module of ours builds in the same dependency.
+    // rsc.io/quote has no usable main package, so build a local module that depends on it.
     bench.write("dep/go.mod", "module example.com/dep\n\ngo 1.21\n\nrequire rsc.io/quote v1.5.2\n\nrequire (\n\t\
         golang.org/x/text v0.0.0-20170915032832-14c0d48ead0c // indirect\n\trsc.io/sampler v1.3.0 // indirect\n)\n");
     let sums = "golang.org/x/text v0.0.0-20170915032832-14c0d48ead0c h1:qgOY6WgZOaTkIIMiVjBQcw93ERBE4m30iBm00nkL0i8=\n\
@@ -386,13 +389,13 @@ fn a_published_module_is_built_as_it_was_pinned() {
 
     bench.write("dep/go.sum", sums.replace("h1:w5fcysjrx7", "h1:x5fcysjrx7"));
     let e = bench.build(&store).unwrap_err();
-    assert!(e.is_bad_input() && e.to_string().contains("is not what go.sum says"), "{e}");
+    assert!(e.is_bad_input() && e.to_string().contains("does not match go.sum"), "{e}");
     let other = format!(
         "- go: {{module: {MODULE}, version: v1.5.2, sum: \"h1:{}=\", packages: [.]}}\n",
         "A".repeat(43)
     );
     let e = bench.error(&other);
-    assert!(e.is_bad_input() && e.to_string().contains("has the sum h1:w5fcysjrx7yqtD/"), "{e}");
+    assert!(e.is_bad_input() && e.to_string().contains("has sum h1:w5fcysjrx7yqtD/"), "{e}");
 }
 
 #[test]
@@ -403,7 +406,7 @@ fn progress_is_reported_while_go_compiles() {
     }
     let bench = Bench::new();
     bench.recipe("- go: {dir: multi, packages: [.]}\n");
-    // A constant of its own, so that no cache has the package.
+    // Add a unique constant, so that Go's build cache cannot have the package.
     let nonce = format!("{:?}", std::time::SystemTime::now());
     bench.write("multi/internal/words/words.go", format!("{WORDS}\nconst Nonce = {nonce:?}\n"));
     let mut notes = Vec::new();
@@ -417,5 +420,5 @@ fn progress_is_reported_while_go_compiles() {
     let compiled =
         |n: &String| n.starts_with("programs:multi: .: compiled example.com/multi/internal/words (");
     assert!(notes.iter().any(compiled), "{notes:?}");
-    assert_eq!(notes.last().unwrap(), "programs:multi: verifying the modules that were built in");
+    assert_eq!(notes.last().unwrap(), "programs:multi: verifying the Go modules");
 }

@@ -1,4 +1,5 @@
-//! The builder against real squashfs tools, without root and without a mirror: bases come from tars and OCI layouts.
+//! Tests builds with the real squashfs tools. Bases come from tars and OCI layouts, so neither root nor a mirror is
+//! needed.
 
 use std::{
     collections::BTreeSet,
@@ -12,7 +13,7 @@ use stead_image::{BuildOutcome, BuildRequest, ImageError, Progress, Store, build
 use stead_model::{Failure, ImageName, recipe::OverlayOptions};
 use stead_os::chain;
 
-/// Whether a test cannot run here; prints the reason.
+/// Returns true and prints the reason if the squashfs tools are missing.
 fn tools_missing(test: &str) -> bool {
     for tool in ["mksquashfs", "unsquashfs"] {
         if Command::new(tool).arg("-version").output().is_err() {
@@ -23,7 +24,7 @@ fn tools_missing(test: &str) -> bool {
     false
 }
 
-/// A bare 64-bit ELF header, which passes as a statically linked executable.
+/// Writes a minimal 64-bit ELF header, which passes as a statically linked executable.
 pub fn write_stead_node(path: &Path, marker: &str) {
     let mut elf = vec![0; 64];
     elf[..6].copy_from_slice(b"\x7fELF\x02\x01");
@@ -48,7 +49,7 @@ fn options(path: &str) -> OverlayOptions {
     stead_model::recipe::OverlaySource::Path(path.into()).options()
 }
 
-/// `path: mode owner/group contents` of everything in a squashfs.
+/// Lists a squashfs as `path mode uid/gid` lines.
 fn listing(squashfs: &Path) -> Vec<String> {
     let out = Command::new("unsquashfs").arg("-lln").arg(squashfs).output().unwrap();
     assert!(out.status.success());
@@ -69,7 +70,7 @@ fn cat(squashfs: &Path, path: &str) -> String {
     String::from_utf8(out.stdout).unwrap()
 }
 
-/// A folder with a recipe that needs no mirror, and a store.
+/// A temporary directory with a recipe that builds offline.
 struct Bench {
     dir: tempfile::TempDir,
 }
@@ -255,7 +256,7 @@ fn scripts_see_what_they_declare_and_are_cached_by_it() {
     assert!(e.to_string().contains("no such thing as a goose") && e.to_string().contains('7'), "{e}");
 }
 
-/// An overlay after xcluster's documented conventions, with another one and programs of the host.
+/// Follows xcluster's documented conventions: the script uses another overlay and programs from the host.
 #[test]
 fn an_ovl_finds_others_and_what_it_reads_counts() {
     if tools_missing("an_ovl_finds_others_and_what_it_reads_counts") {
@@ -285,10 +286,10 @@ fn an_ovl_finds_others_and_what_it_reads_counts() {
     let layer = make();
     let files = listing(&store.blob(&layer.artifact.digest)).join("\n");
     assert!(["etc/mine", "etc/other", "bin/cat"].iter().all(|file| files.contains(file)), "{files}");
-    assert!(!files.contains("libc.so"), "the C library is the image's: {files}");
+    assert!(!files.contains("libc.so"), "the overlay must not include the host's libc: {files}");
     assert_eq!(make().artifact, layer.artifact);
     fs::write(other.join("default/etc/other"), "2\n").unwrap();
-    assert_ne!(make().artifact, layer.artifact, "another ovl that it reads has changed");
+    assert_ne!(make().artifact, layer.artifact, "changing an overlay that the script reads must rebuild the layer");
 
     ovl(
         "served",
@@ -305,7 +306,7 @@ fn an_ovl_finds_others_and_what_it_reads_counts() {
     assert!(missing.contains("Not executable [one]") && missing.contains("`programs`"), "{missing}");
     fs::write(bench.path("tool"), "#!/bin/sh\n").unwrap();
     assert!(
-        with(r#"[{"path": "tool", "to": "/opt"}]"#).unwrap_err().contains("programs[0].to: names an archive")
+        with(r#"[{"path": "tool", "to": "/opt"}]"#).unwrap_err().contains("programs[0].to: must name an archive")
     );
     let given = r#"[{"path": "tool", "name": "one", "links": ["too"]}, {"path": "tool", "name": "two", "to": "/flat.tgz"},
         {"path": "tool", "name": "three", "to": "/deep.tar.gz/v1"}, {"path": "tool", "to": "/four.gz"}]"#;
@@ -316,7 +317,7 @@ fn an_ovl_finds_others_and_what_it_reads_counts() {
         "{files}"
     );
     fs::write(bench.path("tool"), "#!/bin/sh\ntrue\n").unwrap();
-    assert_ne!(with(given).unwrap().artifact, layer.artifact, "a program has changed");
+    assert_ne!(with(given).unwrap().artifact, layer.artifact, "changing a program must rebuild the layer");
 }
 
 #[test]
@@ -331,7 +332,7 @@ fn an_empty_overlay_is_an_empty_layer() {
     assert_eq!(listing(&store.blob(&layer.artifact.digest)), ["/ drwxr-xr-x 0/0"]);
 }
 
-/// At whatever moment a build is killed, the store is consistent and the next build completes it.
+/// Whenever a build is killed, the store stays consistent and the next build completes.
 #[test]
 fn a_killed_build_leaves_a_whole_store() {
     if tools_missing("a_killed_build_leaves_a_whole_store") {
@@ -341,7 +342,7 @@ fn a_killed_build_leaves_a_whole_store() {
     let expected = bench.build(&bench.store("reference")).digest;
     for pause_ms in [0, 5, 20, 40, 80, 160] {
         let name = format!("killed-{pause_ms}");
-        // A child of this very test program runs the build, and is killed.
+        // Run the build in a child process of this test binary, and kill it.
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "child_build", "--nocapture"])
             .env("STEAD_TEST_CHILD", bench.dir.path())
@@ -358,13 +359,13 @@ fn a_killed_build_leaves_a_whole_store() {
         }
         assert_eq!(bench.build(&store).digest, expected);
         assert_eq!(store.verify(&"t".parse().unwrap()).unwrap().bad, Vec::<String>::new());
-        // A small file that was being written may stay for an hour; a scratch directory must not.
+        // A partly written temporary file may remain for an hour, but scratch directories must be removed.
         let left = fs::read_dir(bench.store(&name).dir().join("tmp")).unwrap();
         assert_eq!(left.filter(|e| e.as_ref().unwrap().path().is_dir()).count(), 0);
     }
 }
 
-/// Not a test of its own: [`a_killed_build_leaves_a_whole_store`] runs and kills it. Run alone, it does nothing.
+/// The child process for [`a_killed_build_leaves_a_whole_store`]. It does nothing when run directly.
 #[test]
 fn child_build() {
     let (Some(dir), Some(name)) =
@@ -435,10 +436,10 @@ fn damaged_archives_are_refused_whatever_they_are_compressed_with() {
             bytes
         };
         let cases = [
-            ("ends early", good[..good.len() - 1].to_vec()),
-            ("ends early", good[..good.len() / 2].to_vec()),
-            ("is damaged", at(good.len() / 2)),
-            ("is damaged", [&good[..], b"something else"].concat()),
+            ("the file is truncated", good[..good.len() - 1].to_vec()),
+            ("the file is truncated", good[..good.len() / 2].to_vec()),
+            ("corrupt", at(good.len() / 2)),
+            ("corrupt", [&good[..], b"something else"].concat()),
         ];
         let store = bench.store(suffix);
         for (number, (expected, bytes)) in cases.into_iter().enumerate() {
@@ -454,7 +455,7 @@ fn damaged_archives_are_refused_whatever_they_are_compressed_with() {
             let e = build(&store, &bench.request(), &mut |_| ()).unwrap_err();
             assert!(e.is_bad_input() && chain(&e).contains(expected), "{}", chain(&e));
         }
-        // The last bytes are the checksum, after the tar's own end.
+        // Corrupt the checksum, which follows the tar's end marker.
         fs::write(bench.path(&name), at(good.len() - 6)).unwrap();
         assert!(overlay::build_layer(&store, &options(&name), bench.dir.path()).unwrap_err().is_bad_input());
         assert!(store.list().unwrap().is_empty());
@@ -463,9 +464,9 @@ fn damaged_archives_are_refused_whatever_they_are_compressed_with() {
     }
     let store = bench.store("plain");
     for (bytes, expected) in [
-        (&plain[..plain.len() - 1024], "it has no end marker: it is truncated after entry \"etc/b\""),
-        (&[][..], "it is empty"),
-        (b"BZh91AY&SY", "it is compressed with bzip2; only gzip, xz and zstd are supported"),
+        (&plain[..plain.len() - 1024], "the archive has no end marker and is truncated after entry \"etc/b\""),
+        (&[][..], "the archive is empty"),
+        (b"BZh91AY&SY", "unsupported compression bzip2; only gzip, xz and zstd are supported"),
     ] {
         fs::write(bench.path("o.tar"), bytes).unwrap();
         let e = overlay::build_layer(&store, &options("o.tar"), bench.dir.path()).unwrap_err();
@@ -547,7 +548,7 @@ fn a_replaced_name_leaves_the_other_names_of_its_file_alone() {
     assert_eq!(fs::read_link(out.join("usr/bin/link2")).unwrap(), Path::new("perl"));
 }
 
-/// A build warns about every layer, also when everything is cached.
+/// Warnings cover every layer and are repeated for a fully cached build.
 #[test]
 fn private_keys_and_shut_directories_are_warned_of() {
     if tools_missing("private_keys_and_shut_directories_are_warned_of") {
@@ -562,9 +563,9 @@ fn private_keys_and_shut_directories_are_warned_of() {
     fs::set_permissions(bench.path("ovl/one/etc"), fs::Permissions::from_mode(0o700)).unwrap();
     fs::write(bench.path("host_key"), &key).unwrap();
     let says =
-        |path: &str| format!("{path} holds a private key (OpenSSH), which everyone with the image can read");
+        |path: &str| format!("{path} contains a private key (OpenSSH), which anyone with the image can read");
     let shut = format!(
-        "/etc gets mode 0700 from {}, narrower than 0755, which then applies to every user of the image",
+        "{} restricts the mode of /etc from 0755 to 0700, which affects every user of the image",
         fs::canonicalize(bench.path("ovl/one")).unwrap().display()
     );
     let expected = [says("/etc/app.key"), shut, says("/etc/tls.key"), says("/root/.ssh/id")];
@@ -604,18 +605,18 @@ fn bad_input_is_distinguished_from_failure() {
     };
     assert!(fails("name: t\nbase: {tar: base.tar}\nfile: []\n").contains("did you mean \"files\""));
     assert!(fails("name: t\nbase: {tar: none.tar}\n").contains("none.tar does not exist"));
-    assert!(fails("name: t\nbase: {tar: base.tar}\noverlays: [none]\n").contains("no such overlay"));
+    assert!(fails("name: t\nbase: {tar: base.tar}\noverlays: [none]\n").contains("overlay not found"));
     assert!(
-        fails("name: t\nbase: {tar: base.tar}\nkernel: {package: linux}\n").contains("needs a Debian base")
+        fails("name: t\nbase: {tar: base.tar}\nkernel: {package: linux}\n").contains("requires a Debian base")
     );
     assert!(
         fails("name: t\nbase: {tar: base.tar}\noverlays: [{path: ovl/one, environment: {A: b}}]\n")
-            .contains("no executable")
+            .contains("require an executable")
     );
     fs::write(bench.path("stead-node"), "#!/bin/sh\n").unwrap();
     assert!(fails("name: t\nbase: {tar: base.tar}\n").contains("not a statically linked executable"));
     let e = store.manifest(&name("nobody")).unwrap_err();
-    assert_eq!(e.to_string(), "there is no image nobody");
+    assert_eq!(e.to_string(), "image \"nobody\" not found");
     assert_eq!(store.list().unwrap(), []);
 }
 
@@ -631,20 +632,20 @@ fn collection_keeps_what_is_used() {
     let second = bench.build(&store);
     let old = |m: &stead_model::Manifest| m.layers[3].artifact.digest.clone();
 
-    // The first build's layer is in use by a cluster, by its manifest's digest.
+    // Simulate a cluster that still uses the first build.
     let report = store.gc(&BTreeSet::from([first.digest.clone()])).unwrap();
     assert_eq!(report.blobs, 0, "{report:?}");
     assert!(store.blob(&old(&first.manifest)).exists());
     let report = store.gc(&BTreeSet::new()).unwrap();
-    assert_eq!(report.blobs, 2, "the old manifest and the old layer: {report:?}");
+    assert_eq!(report.blobs, 2, "expected the old manifest and the old layer to be removed: {report:?}");
     assert!(!store.blob(&old(&first.manifest)).exists() && store.blob(&old(&second.manifest)).exists());
-    assert!(made(&bench.build(&store)).is_empty(), "a collection must not cause a rebuild");
+    assert!(made(&bench.build(&store)).is_empty(), "garbage collection must not cause a rebuild");
 
     store.remove(&name("t")).unwrap();
     assert!(matches!(store.remove(&name("t")), Err(ImageError::NoImage { .. })));
     store.gc(&BTreeSet::new()).unwrap();
     assert_eq!(fs::read_dir(store.dir().join("blobs/sha256")).unwrap().count(), 0);
-    // Everything can be built again.
+    // The image can be rebuilt from an empty store.
     assert_eq!(bench.build(&store).digest, second.digest);
 }
 
@@ -700,7 +701,7 @@ fn the_same_overlay_made_by_many_at_once_is_made_once() {
     assert_eq!(fs::read_dir(store.dir().join("tmp")).unwrap().count(), 0);
 }
 
-/// An OCI layout under construction, as a directory.
+/// A builder for an OCI layout directory.
 struct OciLayout {
     dir: PathBuf,
 }
@@ -743,7 +744,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     e.write_all(bytes).unwrap();
     e.finish().unwrap()
 }
-/// Go's names of the builder's architecture and of another one.
+/// Returns the Go names of the host's architecture and of a different one.
 fn architectures() -> (&'static str, &'static str) {
     if plan::architecture() == "amd64" { ("amd64", "arm64") } else { ("arm64", "amd64") }
 }
@@ -768,7 +769,7 @@ fn oci_layouts_are_bases_with_whiteouts_and_checked_digests() {
     assert_eq!(paths, ["/", "/etc", "/etc/b", "/etc/c", "/opt", "/opt/new"]);
     assert_eq!((cat(&base, "etc/b"), cat(&base, "etc/c")), ("two".into(), "six".into()));
 
-    // The same layout in an archive.
+    // The same layout as a tar archive gives the same base.
     let tar = Command::new("tar")
         .arg("-cf")
         .arg(bench.path("oci.tar"))
@@ -788,7 +789,7 @@ fn oci_layouts_are_bases_with_whiteouts_and_checked_digests() {
     fs::write(&victim, bytes).unwrap();
     let fresh = bench.store("fresh");
     let e = build(&fresh, &bench.request(), &mut |_| ()).unwrap_err();
-    assert!(e.is_bad_input() && e.to_string().contains("has digest"), "{e}");
+    assert!(e.is_bad_input() && e.to_string().contains("is corrupt"), "{e}");
 }
 
 #[test]
@@ -811,7 +812,7 @@ fn an_oci_layout_of_several_images_needs_a_reference() {
     };
     let e = with("oci").unwrap_err();
     let shown = e.to_string();
-    assert!(e.is_bad_input() && shown.contains("/oci: has 2 images for linux/"), "{shown}");
+    assert!(e.is_bad_input() && shown.contains("/oci: found 2 images for linux/"), "{shown}");
     assert!(shown.contains("\"v1\"") && shown.contains("\"v2\""), "{shown}");
     for wanted in ["v1", "v2"] {
         let outcome = with(&format!("{{path: oci, ref: {wanted}}}")).unwrap();
@@ -819,13 +820,13 @@ fn an_oci_layout_of_several_images_needs_a_reference() {
         assert_eq!(cat(&base, "which"), wanted);
     }
     let e = with("{path: oci, ref: v3}").unwrap_err();
-    assert!(e.is_bad_input() && e.to_string().contains("has no image \"v3\"; it has \"v1\""), "{e}");
+    assert!(e.is_bad_input() && e.to_string().contains("image \"v3\" not found; available images: \"v1\""), "{e}");
     layout.index(&[layout.image(architectures().1, &[("", tar_of(&[("a", "")]))])]);
     let e = with("oci").unwrap_err();
-    assert!(e.is_bad_input() && e.to_string().contains("has no image for linux/"), "{e}");
+    assert!(e.is_bad_input() && e.to_string().contains("no image for linux/"), "{e}");
 }
 
-/// kaniko writes absolute names and hard link targets, and real images have links that lead above the root.
+/// kaniko writes absolute names and hard link targets, and real images contain symlinks that point above the root.
 #[test]
 fn absolute_names_and_targets_of_oci_layers_mean_the_root() {
     if tools_missing("absolute_names_and_targets_of_oci_layers") {
@@ -865,7 +866,7 @@ fn absolute_names_and_targets_of_oci_layers_mean_the_root() {
     let paths: Vec<String> = listing(&base).iter().map(|l| l.split(' ').next().unwrap().to_owned()).collect();
     assert_eq!(paths, ["/", "/etc", "/etc/c", "/usr", "/usr/bin", "/usr/bin/b"]);
     assert_eq!(cat(&base, "usr/bin/b"), "a");
-    // In an archive without a digest they are refused.
+    // Absolute names are still rejected in an overlay.
     fs::write(bench.path("o.tar"), [entry("/x", T::Regular, "", b"1"), vec![0; 1024]].concat()).unwrap();
     let e = overlay::build_layer(&store, &options("o.tar"), bench.dir.path()).unwrap_err();
     assert!(e.is_bad_input() && chain(&e).contains("\"/x\" is an absolute path"), "{e}");
@@ -883,7 +884,7 @@ fn docker_archives_are_bases() {
     let (lower, upper) = (tar_of(&[("a", "1"), ("b", "2")]), tar_of(&[(".wh.a", ""), ("c", "3")]));
     fs::write(dir.join("one/layer.tar"), &lower).unwrap();
     fs::write(dir.join("upper.tar"), &upper).unwrap();
-    // Docker writes a layer that already exists as a link.
+    // Docker stores a duplicate layer as a symlink.
     symlink("../upper.tar", dir.join("two/layer.tar")).unwrap();
     let ids = [digest::of_bytes(&lower), digest::of_bytes(&upper)];
     let config = serde_json::json!({ "os": "linux", "architecture": architectures().0,

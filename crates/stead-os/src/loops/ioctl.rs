@@ -1,4 +1,4 @@
-//! The ioctls of loop devices (linux/loop.h), each with its argument type.
+//! Typed wrappers for the loop device ioctls in linux/loop.h.
 #![allow(unsafe_code)]
 
 use rustix::{
@@ -19,16 +19,16 @@ const LOOP_SET_DIRECT_IO: Opcode = 0x4C08;
 /// Linux 5.8 and later.
 const LOOP_CONFIGURE: Opcode = 0x4C0A;
 const LOOP_CTL_GET_FREE: Opcode = 0x4C82;
-/// Of every disk (linux/fs.h).
+/// Applies to any block device (linux/fs.h).
 const BLKRRPART: Opcode = 0x125F;
 
-/// The device is read-only.
+/// `LO_FLAGS_READ_ONLY`.
 pub(super) const READ_ONLY: u32 = 1;
-/// Detach once nothing uses the device.
+/// `LO_FLAGS_AUTOCLEAR`: detach when the last user closes the device.
 pub(super) const AUTOCLEAR: u32 = 4;
-/// Have the kernel look for partitions.
+/// `LO_FLAGS_PARTSCAN`: scan for partitions.
 pub(super) const PARTITION_SCAN: u32 = 8;
-/// Bypass the page cache of the file's filesystem.
+/// `LO_FLAGS_DIRECT_IO`: bypass the backing file's page cache.
 pub(super) const DIRECT_IO: u32 = 16;
 
 /// `struct loop_info64`.
@@ -51,10 +51,10 @@ pub(super) struct Info {
 }
 
 impl Info {
-    /// A request; the kernel fills in the other fields.
+    /// Builds a request. The kernel fills in the remaining fields.
     pub(super) fn wanted(offset: u64, size_limit: u64, flags: u32, name: &[u8]) -> Self {
         let mut file_name = [0; 64];
-        // The last byte stays NUL.
+        // Keep the terminating NUL.
         let shown = name.len().min(63);
         file_name[..shown].copy_from_slice(&name[..shown]);
         Self {
@@ -101,13 +101,13 @@ unsafe impl Ioctl for GetFree {
     }
 }
 
-/// The number of a device that nothing is attached to; the kernel makes one when there is none.
+/// Returns the number of a free loop device. The kernel creates one if necessary.
 pub(super) fn free_number(control: &File) -> Result<u32> {
     // SAFETY: the ioctl takes no argument; files other than the control device refuse it.
     unsafe { ioctl(control, GetFree) }.map(|n| n as u32)
 }
 
-/// Attaches `backing` in one step. `EINVAL` from a kernel before 5.8.
+/// Attaches and configures `backing` atomically. Fails with `EINVAL` before Linux 5.8.
 pub(super) fn configure(device: &File, backing: BorrowedFd<'_>, info: &Info) -> Result<()> {
     let config =
         Config { fd: backing.as_raw_fd() as u32, block_size: 0, info: info.clone(), reserved: [0; 8] };
@@ -115,43 +115,44 @@ pub(super) fn configure(device: &File, backing: BorrowedFd<'_>, info: &Info) -> 
     unsafe { ioctl(device, Setter::<LOOP_CONFIGURE, Config>::new(config)) }
 }
 
-/// Attaches the whole of `backing`.
+/// Attaches all of `backing`.
 pub(super) fn set_fd(device: &File, backing: BorrowedFd<'_>) -> Result<()> {
     // SAFETY: LOOP_SET_FD takes a descriptor as its argument.
     unsafe { ioctl(device, IntegerSetter::<LOOP_SET_FD>::new_usize(backing.as_raw_fd() as usize)) }
 }
 
-/// Sets offset, limit and flags of an attached device.
+/// Sets the offset, size limit and flags of an attached device.
 pub(super) fn set_status(device: &File, info: &Info) -> Result<()> {
     // SAFETY: LOOP_SET_STATUS64 reads one `struct loop_info64`, whose layout is asserted above.
     unsafe { ioctl(device, Setter::<LOOP_SET_STATUS64, Info>::new(info.clone())) }
 }
 
-/// What is attached; `ENXIO` when nothing is.
+/// Returns the device's status. Fails with `ENXIO` if no file is attached.
 pub(super) fn status(device: &File) -> Result<Info> {
-    // SAFETY: LOOP_GET_STATUS64 writes one `struct loop_info64`, whose layout is asserted above; any bytes are one.
+    // SAFETY: LOOP_GET_STATUS64 writes one `struct loop_info64`, whose layout is asserted above. Every bit pattern is
+    // valid.
     unsafe { ioctl(device, Getter::<LOOP_GET_STATUS64, Info>::new()) }
 }
 
-/// Turns direct I/O on or off; `EINVAL` when the file's filesystem has none.
+/// Turns direct I/O on or off. Fails with `EINVAL` if the backing filesystem does not support it.
 pub(super) fn set_direct_io(device: &File, on: bool) -> Result<()> {
     // SAFETY: LOOP_SET_DIRECT_IO takes a number as its argument.
     unsafe { ioctl(device, IntegerSetter::<LOOP_SET_DIRECT_IO>::new_usize(usize::from(on))) }
 }
 
-/// Detaches now or, while others have the device open, when the last of them closes it.
+/// Detaches the device. If it is still open elsewhere, this happens on the last close.
 pub(super) fn clear(device: &File) -> Result<()> {
     // SAFETY: LOOP_CLR_FD takes no argument.
     unsafe { ioctl(device, NoArg::<LOOP_CLR_FD>::new()) }
 }
 
-/// Sets the device's size to the file's present size.
+/// Resizes the device to the current size of the backing file.
 pub(super) fn set_capacity(device: &File) -> Result<()> {
     // SAFETY: LOOP_SET_CAPACITY takes no argument.
     unsafe { ioctl(device, NoArg::<LOOP_SET_CAPACITY>::new()) }
 }
 
-/// Has the kernel read a disk's partition table again; `EBUSY` while a partition is in use.
+/// Makes the kernel reread the partition table. Fails with `EBUSY` if a partition is in use.
 pub(super) fn reread_partitions(disk: &File) -> Result<()> {
     // SAFETY: BLKRRPART takes no argument.
     unsafe { ioctl(disk, NoArg::<BLKRRPART>::new()) }

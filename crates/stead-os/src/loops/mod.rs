@@ -1,7 +1,7 @@
-//! Loop devices: a file, or a window of it, as a block device.
+//! Attaches files, or byte ranges of files, to loop devices.
 //!
-//! Attaches by ioctl, so neither losetup nor udev is needed; creates the device node where the kernel does not fill
-//! `/dev`. Mounts nothing.
+//! Uses ioctls directly, so it needs neither losetup nor udev, and creates missing device nodes in `/dev`. Mounting is
+//! left to the caller.
 
 mod ioctl;
 
@@ -23,29 +23,29 @@ use std::{
 /// The device that allocates free loop devices.
 pub const CONTROL: &str = "/dev/loop-control";
 
-/// Major number of loop devices.
+/// The major number of loop devices.
 const LOOP_MAJOR: u32 = 7;
-/// Attempts to attach: another process may take a free device first. In each round at least one caller gets its device,
-/// so this is a bound, not a tuning value.
+/// Maximum number of attach attempts. An attempt fails only if another process took the free device first, so this is a
+/// safety bound and needs no tuning.
 const MAX_TRIES: u32 = 1000;
-/// Pause before another attempt on a device whose cache the kernel is still writing back.
+/// Delay before retrying while the kernel flushes the device's cache.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// How a file is attached.
+/// Options for attaching a file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Options {
-    /// Open the file and the device for reading only.
+    /// Whether to open the file and the device read-only.
     pub read_only: bool,
-    /// The device begins at this byte of the file.
+    /// Offset in the file at which the device starts.
     pub offset_bytes: u64,
-    /// The device has at most this many bytes; 0 means everything after the offset.
+    /// Maximum size of the device. 0 means the rest of the file.
     pub limit_bytes: u64,
-    /// Detach once nothing uses the device: after the [`LoopDevice`] is dropped and what was mounted is unmounted.
+    /// Whether to detach automatically once the [`LoopDevice`] is dropped and the device is unmounted.
     pub autoclear: bool,
-    /// Make the kernel read the partition table, if it supports that kind of table; see [`partitions`].
+    /// Whether the kernel should scan for a partition table; see [`partitions`].
     pub partition_scan: bool,
-    /// Bypass the file's page cache, so that nothing is cached twice. Where the file's filesystem lacks direct I/O, the
-    /// device works without it; [`Attached::direct_io`] shows which.
+    /// Whether to bypass the file's page cache, which avoids double caching. This is ignored if the filesystem lacks
+    /// direct I/O; check [`Attached::direct_io`].
     pub direct_io: bool,
 }
 
@@ -63,28 +63,27 @@ impl Options {
     }
 }
 
-/// A loop device with a file, held open while this value lives. With [`Options::autoclear`] this keeps the device
-/// attached until it is mounted; without, the device stays attached after the drop.
+/// An open handle to an attached loop device.
+///
+/// With [`Options::autoclear`], keep the handle until the device is mounted. Without it, the device stays attached
+/// after the handle is dropped.
 #[derive(Debug)]
 pub struct LoopDevice {
     path: PathBuf,
     device: File,
 }
 
-/// How a file is attached.
+/// The ioctl sequence that attaches a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
-    /// By `LOOP_CONFIGURE`: the device never shows anything outside its window.
+    /// `LOOP_CONFIGURE`, which never exposes data outside the requested range.
     OneStep,
-    /// By `LOOP_SET_FD` and `LOOP_SET_STATUS64`, for kernels before 5.8.
+    /// `LOOP_SET_FD` followed by `LOOP_SET_STATUS64`, for kernels before 5.8.
     TwoSteps,
 }
 
 impl LoopDevice {
-    /// Attaches `file` to a free device.
-    ///
-    /// # Errors
-    /// The file cannot be opened, the loop driver is missing, or the kernel refuses.
+    /// Attaches `file` to a free loop device.
     pub fn attach(file: &Path, options: &Options) -> Result<Self, PathError> {
         Self::attach_by(file, options, Way::OneStep)
     }
@@ -100,7 +99,7 @@ impl LoopDevice {
             let path = PathBuf::from(format!("/dev/loop{number}"));
             let device = match open(&path) {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                    make_node(&path, number).at("make device node", &path)?;
+                    make_node(&path, number).at("create device node", &path)?;
                     open(&path)
                 }
                 other => other,
@@ -112,7 +111,7 @@ impl LoopDevice {
             };
             match done {
                 Ok(()) => return Ok(Self { path, device }),
-                // Another process took it first.
+                // Another process took this device first.
                 Err(Errno::BUSY) => {}
                 Err(Errno::INVAL | Errno::NOTTY) if way == Way::OneStep => way = Way::TwoSteps,
                 Err(e) => return Err(e).at("attach a loop device to", file),
@@ -123,24 +122,18 @@ impl LoopDevice {
         Err(source).at("attach a loop device to", file)
     }
 
-    /// Its device node.
+    /// Returns the path of the device node.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Detaches it once nothing uses it: when this value is dropped, or when its last mount ends. As long as this value
-    /// lives nobody else can detach it, so it stays the file's.
-    ///
-    /// # Errors
-    /// The kernel refuses.
+    /// Marks the device to be detached once this handle is dropped and the device is unmounted. The open handle
+    /// prevents the device from being reused for another file until then.
     pub fn release(&self) -> Result<(), PathError> {
         clear(&self.device, &self.path)
     }
 
-    /// What is attached to it.
-    ///
-    /// # Errors
-    /// It has been detached.
+    /// Returns the device's current configuration. Fails if it has been detached.
     pub fn attached(&self) -> Result<Attached, PathError> {
         let info = ioctl::status(&self.device).at("read the state of", &self.path)?;
         Ok(Attached::new(self.path.clone(), &info))
@@ -168,7 +161,7 @@ fn attach_in_two_steps(
         return Err(e);
     }
     if info.flags & ioctl::DIRECT_IO != 0 {
-        // Optional: the device works without it.
+        // Ignore errors, since the device also works without direct I/O.
         let _ = ioctl::set_direct_io(device, true);
     }
     Ok(())
@@ -184,33 +177,29 @@ fn make_node(path: &Path, number: u32) -> rustix::io::Result<()> {
     }
 }
 
-/// An attached loop device.
+/// The configuration of an attached loop device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attached {
     /// The device node.
     pub device: PathBuf,
-    /// Where in the file it begins, in bytes.
+    /// Offset in the file at which the device starts.
     pub offset_bytes: u64,
-    /// Its greatest size in bytes; 0 means everything after the offset.
+    /// Maximum size of the device. 0 means the rest of the file.
     pub limit_bytes: u64,
-    /// Whether it is read-only.
     pub read_only: bool,
-    /// Whether it is detached once nothing uses it.
+    /// Whether the device is detached automatically after its last use.
     pub autoclear: bool,
-    /// Whether it bypasses the file's page cache.
+    /// Whether the device bypasses the file's page cache.
     pub direct_io: bool,
-    /// Filesystem and inode of the file.
+    /// Device and inode numbers of the backing file.
     file: (u64, u64),
 }
 
 impl Attached {
-    /// Detaches it once nothing uses it, if it is still this file's: a device that was detached since may be another
-    /// file's by now.
-    ///
-    /// # Errors
-    /// The device cannot be opened, or the kernel refuses.
+    /// Marks the device to be detached after its last use. Does nothing if it has since been detached or reused for
+    /// another file.
     pub fn release(&self) -> Result<(), PathError> {
-        // While it is open it cannot become another's.
+        // Holding the device open prevents it from being reused between the check and the detach.
         let device = File::open(&self.device).at("open", &self.device)?;
         match ioctl::status(&device) {
             Ok(info) if Self::new(self.device.clone(), &info).is_same(self) => clear(&device, &self.device),
@@ -238,7 +227,7 @@ impl Attached {
     }
 }
 
-/// Detaches now, or when the last use ends.
+/// Detaches the device now, or after its last use.
 fn clear(device: &File, path: &Path) -> Result<(), PathError> {
     match ioctl::clear(device) {
         Err(Errno::NXIO) => Ok(()),
@@ -246,13 +235,11 @@ fn clear(device: &File, path: &Path) -> Result<(), PathError> {
     }
 }
 
-/// The devices that a file is attached to, by number. A file is identified by filesystem and inode: it is found under
-/// each of its names, and a new file under its old name is not taken for it.
+/// Returns the loop devices that `file` is attached to, sorted by number.
 ///
-/// # Errors
-/// The file cannot be looked at, or `/sys/block` cannot be read.
+/// The file is matched by device and inode, so any hard link matches, but a new file with the same name does not.
 pub fn find(file: &Path) -> Result<Vec<Attached>, PathError> {
-    let meta = fs::metadata(file).at("look at", file)?;
+    let meta = fs::metadata(file).at("stat", file)?;
     let mut numbers: Vec<u32> = fs::read_dir("/sys/block")
         .at("list", "/sys/block")?
         .flatten()
@@ -265,7 +252,7 @@ pub fn find(file: &Path) -> Result<Vec<Attached>, PathError> {
         if !path.exists() {
             make_node(&path, number).ok()?;
         }
-        // A device that has just been detached fails here and is left out.
+        // Skip a device that was detached concurrently.
         let info = ioctl::status(&File::open(&path).ok()?).ok()?;
         (info.device == meta.dev() && info.inode == meta.ino()).then(|| Attached::new(path, &info))
     });
@@ -276,11 +263,8 @@ fn sys(device: &Path) -> PathBuf {
     Path::new("/sys/block").join(device.file_name().unwrap_or_default())
 }
 
-/// Sets a device's size to the present size of its file. On network filesystems the kernel may have an old size cached,
-/// so the file is queried first.
-///
-/// # Errors
-/// The device cannot be opened, has no file, or the kernel refuses.
+/// Resizes a loop device to the current size of its file. The file's attributes are refreshed first, because a network
+/// filesystem may have cached an old size.
 pub fn refresh_size(device: &Path) -> Result<(), PathError> {
     use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
     use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
@@ -292,34 +276,26 @@ pub fn refresh_size(device: &Path) -> Result<(), PathError> {
     ioctl::set_capacity(&file).at("update the size of", device)
 }
 
-/// Has the kernel read the partition table of a device again.
-///
-/// # Errors
-/// The device cannot be opened, or one of its partitions is in use.
+/// Makes the kernel reread a device's partition table. Fails if a partition is in use.
 pub fn reread_partitions(device: &Path) -> Result<(), PathError> {
     let file = File::open(device).at("open", device)?;
-    ioctl::reread_partitions(&file).at("read the partition table again of", device)
+    ioctl::reread_partitions(&file).at("reread the partition table of", device)
 }
 
 /// A partition that the kernel found on a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Partition {
-    /// Its number in the table, from 1.
+    /// The partition number, starting at 1.
     pub number: u32,
-    /// Its device node, which exists only where the kernel or udev fills `/dev`.
+    /// The device node. It exists only if devtmpfs or udev populates `/dev`.
     pub device: PathBuf,
-    /// Where it begins on the device.
     pub offset_bytes: u64,
-    /// Its size.
     pub size_bytes: u64,
 }
 
-/// The partitions that the kernel found on a disk, or on a loop device attached with [`Options::partition_scan`], by number.
-///
-/// # Errors
-/// There is no such device.
+/// Returns the partitions of a disk, or of a loop device attached with [`Options::partition_scan`], sorted by number.
 pub fn partitions(device: &Path) -> Result<Vec<Partition>, PathError> {
-    /// Unit of sizes in sysfs, whatever the device's block size.
+    /// sysfs reports sizes in 512-byte sectors regardless of the device's block size.
     const SECTOR_BYTES: u64 = 512;
     let sys = sys(device);
     let mut found: Vec<Partition> = fs::read_dir(&sys)
@@ -365,7 +341,7 @@ mod tests {
         assert!(info.file_name[..63].iter().all(|b| *b == b'x') && info.file_name[63] == 0);
     }
 
-    /// Needs root and the loop driver; the other tests of devices are in `tests/it/host.rs`.
+    /// Requires root and the loop driver. The other loop device tests are in `tests/it/host.rs`.
     #[test]
     fn the_way_of_old_kernels_does_the_same() {
         if !rustix::process::geteuid().is_root() || !Path::new(CONTROL).exists() {

@@ -1,4 +1,5 @@
-//! Loop devices, mounts, cgroups and QEMU's storage daemon on this host. What cannot run here says `SKIP`.
+//! Tests loop devices, mounts, cgroups and qemu-storage-daemon on the host. Tests whose requirements are missing are
+//! skipped.
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::{
@@ -18,7 +19,7 @@ use stead_os::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Whether a test cannot run here; prints `SKIP` with the reason if so.
+/// Returns true and prints the reason if the test has to be skipped.
 fn skip(name: &str, programs: &[&str]) -> bool {
     let reason = if !rustix::process::geteuid().is_root() {
         "needs root".to_owned()
@@ -39,7 +40,7 @@ fn skip_loops(name: &str, programs: &[&str]) -> bool {
     missing || skip(name, programs)
 }
 
-/// A mount that ends with the test.
+/// A mount point that is unmounted on drop.
 struct Mounted(PathBuf);
 
 impl Drop for Mounted {
@@ -102,14 +103,14 @@ fn a_window_of_a_file_is_a_device_that_is_found_by_its_file() {
     assert!(found[0].read_only && found[0].autoclear && !found[1].read_only && !found[1].autoclear);
     assert!(!found[1].direct_io);
 
-    // One device detaches by itself; the other stays until it is released.
+    // The autoclear device detaches on drop. The other one stays until it is released.
     drop(second);
     drop(device);
     let left = loops::find(&file).unwrap();
     assert_eq!(left.len(), 1);
     left[0].release().unwrap();
     until_detached(&file);
-    // Its device may be another file's by now, which keeps it.
+    // A second release must not detach the device if it has been reused for another file.
     left[0].release().unwrap();
 }
 
@@ -132,7 +133,7 @@ fn a_device_in_use_detaches_after_its_last_use() {
     fs::write(&file, vec![7; 4096]).unwrap();
     let device = LoopDevice::attach(&file, &Options::default()).unwrap();
     device.attached().unwrap().release().unwrap();
-    assert_eq!(fs::read(device.path()).unwrap(), vec![7; 4096], "it was taken from its user");
+    assert_eq!(fs::read(device.path()).unwrap(), vec![7; 4096], "the device was detached while in use");
     drop(device);
     until_detached(&file);
 }
@@ -175,7 +176,7 @@ fn partitions_are_found_when_asked_for() {
     };
     assert_eq!((&*asked(&plain), &*asked(&scanned)), ("0", "1"));
     if loops::partitions(scanned.path()).unwrap().is_empty() {
-        // A kernel built without support for partition tables gets the partitions by ioctl.
+        // If the kernel cannot parse partition tables, add the partitions by ioctl.
         Program::new("partx").arg("--add").arg(scanned.path()).run().unwrap();
     }
     let found = loops::partitions(scanned.path()).unwrap();
@@ -189,7 +190,7 @@ fn a_program_and_its_children_are_in_their_group_from_the_start() {
     if skip("a_program_and_its_children_are_in_their_group_from_the_start", &[]) {
         return;
     }
-    // A version 1 cpuset accepts no process before it is configured.
+    // A v1 cpuset rejects processes until it has been configured.
     let usable = |h: &cgroup::Hierarchy| !h.read_only && !h.has_v1("cpuset");
     let here: Vec<_> = cgroup::hierarchies(&mountinfo::read().unwrap()).into_iter().filter(usable).collect();
     if here.is_empty() {
@@ -219,13 +220,13 @@ fn a_program_and_its_children_are_in_their_group_from_the_start() {
         fs::create_dir(group).unwrap();
     }
     let entrance = cgroup::Entrance::open(&groups.0).unwrap();
-    // The program's child prints its groups.
+    // A child of the program prints its cgroups.
     let shell = Program::new("sh").args(["-c", "(cat /proc/self/cgroup)"]);
     let out = shell.run_with(|command| entrance.before_exec(command)).unwrap().text();
     let inside = out.lines().filter(|l| l.ends_with(&format!("/{name}"))).count();
     assert_eq!(inside, groups.0.len(), "{out}");
 
-    // All processes of a group can be found and killed.
+    // All processes in a cgroup can be listed and killed.
     let entrance = cgroup::Entrance::open(&groups.0).unwrap();
     let shell = Program::new("sh").args(["-c", "sleep 1000 & sleep 1000 & echo started"]);
     shell.run_with(|command| entrance.before_exec(command)).unwrap();
@@ -237,7 +238,7 @@ fn a_program_and_its_children_are_in_their_group_from_the_start() {
         std::thread::sleep(Duration::from_millis(5));
     }
 
-    // A group that does not exist is an error before the child starts.
+    // A missing cgroup is reported before the child starts.
     let gone = groups.0.iter().map(|g| g.join("gone"));
     assert_eq!(cgroup::Entrance::open(gone).unwrap_err().kind(), io::ErrorKind::NotFound);
 }

@@ -1,3 +1,3 @@
-//! Tests of this crate from outside; `cargo test -p stead-os --test it host::` selects a module.
+//! Integration tests. Select a module with `cargo test -p stead-os --test it host::`.
 
 mod host;

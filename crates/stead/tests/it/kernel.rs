@@ -1,4 +1,4 @@
-//! Kernels from Debian's source: what the shipped configurations promise, and machines that run on one.
+//! Tests the shipped kernel configurations, and machines that boot a kernel built from them.
 
 use crate::{
     common::{Said, World, said},
@@ -21,22 +21,22 @@ use stead_testkit::{
     wait::{EMULATED, SOON, within},
 };
 
-/// What configuring a kernel needs.
+/// Tools required to configure a kernel.
 const TOOLS: &[&str] = &["make", "gcc", "flex", "bison", "bc"];
-/// What a kernel of each configuration is for.
+/// The purposes that each shipped configuration must support.
 const PROMISES: [(&str, &str); 2] = [
     ("minimal", "node,qemu,firecracker"),
     ("full", "node,qemu,firecracker,incus,lxd,kubernetes,proxy-nftables,proxy-iptables,proxy-ipvs"),
 ];
 
-/// A world where kernels can be configured: the source is there, or the mirror answers.
+/// Returns a test environment with the kernel source, or skips the test if the source cannot be downloaded.
 fn prepared(test: &str) -> Option<World> {
     let w = World::new(test, &[])?;
     if lacks_programs(test, TOOLS) {
         return None;
     }
     let said = config(&w, &["minimal"], &[]);
-    if said.stderr.contains("mirror cannot be reached") {
+    if said.stderr.contains("cannot reach the Debian mirror") {
         skipped(test, said.stderr.trim());
         return None;
     }
@@ -48,7 +48,7 @@ fn config(w: &World, parts: &[&str], more: &[&str]) -> Said {
     w.stead(&[&["kernel", "config", "--config", &parts.join(",")], more].concat())
 }
 
-/// `stead kernel config` fails when one option of the parts is not taken over.
+/// `stead kernel config` fails if Kconfig rejects any option in the fragments.
 #[test]
 fn configurations_keep_what_they_promise() {
     let Some(w) = prepared("configurations_keep_what_they_promise") else { return };
@@ -65,7 +65,7 @@ fn configurations_keep_what_they_promise() {
             .collect();
         assert_eq!(off, ["# CONFIG_MITIGATION_CALL_DEPTH_TRACKING is not set"]);
     }
-    // What a whole configuration comes down to gives it again.
+    // The minimized fragment must reproduce the complete configuration.
     let part = config(&w, &["full"], &["--smallest"]).stdout;
     assert!((50..300).contains(&part.lines().count()), "{part}");
     let whole = fs::read_to_string(w.state.join("full.yaml")).unwrap();
@@ -82,17 +82,17 @@ fn a_configuration_is_edited_down_to_what_was_changed() {
     let edited = w.command(&args).env("VISUAL", &editor).output().unwrap();
     assert!(edited.status.success(), "{edited:?}");
     assert_eq!(fs::read_to_string(&file).unwrap(), "CONFIG_DUMMY=y\n# CONFIG_IPV6 is not set\n");
-    // An option that is not taken over is named, with what it lacks.
+    // A rejected option is reported with its missing dependency.
     let file = w.file("lacks", "CONFIG_NFT_QUEUE=y\nCONFIG_NO_SUCH=y\n");
     let said = config(&w, &[&file], &[]);
     assert_eq!(said.code, 2, "{said:?}");
-    for line in ["CONFIG_NFT_QUEUE=y: it needs NETFILTER", "CONFIG_NO_SUCH=y: this kernel has no such option"]
+    for line in ["CONFIG_NFT_QUEUE=y: depends on NETFILTER", "CONFIG_NO_SUCH=y: this kernel has no such option"]
     {
         assert!(said.stderr.contains(line), "{}", said.stderr);
     }
 }
 
-/// A world with the image `base-minimal`, and that image's kernel.
+/// Returns a test environment with the image `base-minimal`, and the path of its kernel.
 fn with_kernel(test: &str) -> Option<(World, String)> {
     let w = World::new(test, &[])?;
     let Ok(shown) =
@@ -113,7 +113,7 @@ fn machines_of_an_ordinary_user_boot_a_kernel_and_a_disk() {
     initrd::of_script(&w.state, "echo \"root is $(grep -o '^/dev/root / ext4' /proc/mounts)\"; poweroff -f");
     let [tree, disk, program] = ["initrd-tree", "root.img", "stead"].map(|name| w.state.join(name));
     run("mkfs.ext4", &["-q", "-d", tree.to_str().unwrap(), disk.to_str().unwrap(), "32M"]);
-    // That user may be kept out of where this was built.
+    // The test user may not be able to read the build directory.
     fs::copy(w.command(&[]).get_program(), &program).unwrap();
     let user = 61_235;
     [&w.state, &disk].iter().for_each(|path| chown(path, Some(user), Some(user)).unwrap());
@@ -132,7 +132,7 @@ fn machines_of_an_ordinary_user_boot_a_kernel_and_a_disk() {
     assert!(done.code == 0 && done.stdout.contains("root is /dev/root / ext4"), "{done:?}");
 }
 
-/// This guest sends nothing by itself, from which a new passt could learn where it is.
+/// This guest sends no traffic of its own, so a restarted passt cannot learn its address by listening.
 #[test]
 fn machines_are_reached_again_after_passt_was_killed() {
     let Some((w, kernel)) = with_kernel("machines_are_reached_again_after_passt_was_killed") else { return };
@@ -151,9 +151,9 @@ fn machines_are_reached_again_after_passt_was_killed() {
         });
         spoken.is_ok() && &heard == b"hello\n"
     };
-    within(EMULATED, "the machine answers", answers);
+    within(EMULATED, "the machine responds", answers);
     kill_passt(&w, "echo");
-    within(EMULATED, "it answers again", answers);
+    within(EMULATED, "the machine responds after passt was killed", answers);
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn machines_run_on_a_kernel_of_ours() {
     assert!(release.trim().ends_with("-stead"), "{release}");
     let file = "name: t-kernel\nimage: base-minimal\nnodes: 1\nmachine: {backend: qemu, cpus: 1, memory: 512MiB, persistent_root: true, disks: [{name: data, size: 256MiB, role: data}]}\n";
     w.ok(&["up", &w.file("t-kernel", file)]);
-    // modprobe knows what is built in.
+    // modprobe must succeed for a built-in module.
     w.exec("t-kernel", "node1", &["modprobe", "overlay"]);
     w.exec("t-kernel", "node1", &["sh", "-c", "echo kept > /root/file"]);
     w.ok(&["reboot", "t-kernel", "node1"]);

@@ -1,5 +1,5 @@
-//! Container images leave the store: for registries, and for programs that read archives. The registry is Debian's
-//! `docker-registry`, which most others are made of.
+//! Tests pushing and exporting container images. The registry is Debian's `docker-registry`, on which most other
+//! registries are based.
 
 use crate::common::{Said, said};
 use serde_json::Value;
@@ -19,14 +19,14 @@ use std::{
 use stead_agent::pki::ClusterCa;
 use stead_testkit::host::lacks_programs;
 
-/// `robot` with the password `pass:word`, as htpasswd writes it.
+/// An htpasswd entry for the user `robot` with the password `pass:word`.
 const USERS: &str = "robot:$2y$05$F/1MMHQQfanOujdCDKtBAOlhQaMbEeGfXLUyi7e75JC10WRyRiEhG\n";
-/// The same, in base64.
+/// The same credentials in base64.
 const ROBOT: &str = "cm9ib3Q6cGFzczp3b3Jk";
-/// The image's data: random, so that its layer is as large.
+/// Size of the image's data. It is random, so the compressed layer is just as large.
 const DATA_BYTES: u64 = 4 << 20;
 
-/// A store with the container image `box`.
+/// A temporary store with the container image `box`.
 struct Place(tempfile::TempDir);
 
 impl Place {
@@ -65,21 +65,21 @@ impl Place {
         assert!(said.code == 1 && said.stderr.contains(why), "{args:?}: {said:?}");
     }
 
-    /// The digest of the image's manifest.
+    /// Returns the digest of the image's OCI manifest.
     fn digest(&self) -> String {
         let shown: Value = serde_json::from_str(&self.ok(&["image", "show", "box", "--json"])).unwrap();
         shown["manifest"]["container"]["manifest"].as_str().unwrap().to_owned()
     }
 }
 
-/// A registry that ends with this.
+/// A running registry that is killed on drop.
 struct Registry {
     process: Child,
     port: u16,
 }
 
 impl Registry {
-    /// Starts it with its files in `dir`, and more configuration.
+    /// Starts a registry that stores its files in `dir`. `http` and `more` are added to its configuration.
     fn start(dir: &Path, http: &str, more: &str) -> Self {
         let config = dir.join("registry.yml");
         let storage = dir.join("registry");
@@ -99,14 +99,14 @@ impl Registry {
         let mut seen = String::new();
         let port = loop {
             let from = seen.len();
-            assert!(log.read_line(&mut seen).unwrap() > 0, "the registry has ended: {seen}");
+            assert!(log.read_line(&mut seen).unwrap() > 0, "the registry exited: {seen}");
             let address = seen[from..].split_once("listening on 127.0.0.1:").map(|(_, rest)| rest);
             let digits = |rest: &str| rest.chars().take_while(char::is_ascii_digit).collect::<String>();
             if let Some(port) = address.and_then(|rest| digits(rest).parse().ok()) {
                 break port;
             }
         };
-        // It would stop at a full pipe.
+        // Keep draining the log, or the registry would block on a full pipe.
         thread::spawn(move || io::copy(&mut log, &mut io::sink()));
         Self { process, port }
     }
@@ -119,7 +119,7 @@ impl Drop for Registry {
     }
 }
 
-/// Runs skopeo, which must succeed.
+/// Runs skopeo and asserts that it succeeds.
 #[track_caller]
 fn skopeo(args: &[&str]) -> String {
     let said = said(Command::new("skopeo").args(args).stdin(Stdio::null()).output().unwrap());
@@ -143,7 +143,7 @@ fn others_read_what_leaves_the_store() {
     let found = skopeo(&["inspect", "--tls-verify=false", &format!("docker://{repository}:1")]);
     assert_eq!(serde_json::from_str::<Value>(&found).unwrap()["Digest"], digest);
 
-    // As a folder, as a file and through a pipe it is the same image.
+    // Exporting to a directory, a file or a pipe gives the same image.
     place.ok(&["image", "export", "box", "-o", "layout/"]);
     place.ok(&["image", "export", "box"]);
     let piped = Command::new(env!("CARGO_BIN_EXE_stead"))
@@ -160,7 +160,7 @@ fn others_read_what_leaves_the_store() {
         skopeo(&["copy", &source, &format!("oci:{copy}:v2")]);
     }
 
-    // It comes back from another program's layout, and nothing is sent twice.
+    // Pushing skopeo's copy of the image uploads no blobs.
     let again = place.ok(&["image", "push", "copy:v2", &format!("{repository}:2"), "--json"]);
     let again: Value = serde_json::from_str(&again).unwrap();
     assert_eq!((again["digest"].as_str(), again["sent_bytes"].as_u64()), (Some(&*digest), Some(0)));
@@ -197,15 +197,15 @@ fn a_registry_is_trusted_and_knows_who_sends() {
         let text = format!(r#"{{"auths":{{"{host}":{{"auth":"{auth}"}}}}}}"#);
         fs::write(place.path("auth.json"), text).unwrap();
     };
-    place.fails(&push[..4], &format!("no trusted connection to {host}"));
-    place.fails(&push, &format!("{host} wants credentials, and there are none for it\nhint: `skopeo login"));
+    place.fails(&push[..4], &format!("TLS handshake with {host} failed"));
+    place.fails(&push, &format!("{host} requires authentication, but no credentials were found\nhint: log in with `skopeo login"));
     log_in("cm9ib3Q6d3Jvbmc=");
     place.fails(&push, "authentication required (UNAUTHORIZED)");
     log_in(ROBOT);
     assert_eq!(place.ok(&push), format!("{host}/box@{}\n", place.digest()));
 }
 
-/// Leads to a registry, and cuts one connection in the middle of the image's data.
+/// Starts a TCP proxy to the registry that breaks one connection in the middle of the upload. Returns its port.
 fn cut_once(to: u16) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -238,5 +238,5 @@ fn a_push_survives_a_cut_connection() {
     let to = format!("localhost:{}/box", cut_once(registry.port));
     let said = place.stead(&["image", "push", "box", &format!("{to}:1")]);
     assert_eq!((said.code, said.stdout), (0, format!("{to}@{}\n", place.digest())), "{}", said.stderr);
-    assert!(said.stderr.contains("trying again"), "{}", said.stderr);
+    assert!(said.stderr.contains("retrying"), "{}", said.stderr);
 }

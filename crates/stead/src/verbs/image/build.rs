@@ -15,22 +15,22 @@ use std::{
 use stead_image::{BuildPlan, BuildRequest, PlanStep, Progress};
 use stead_model::text::one_line;
 
-/// Build an image from a recipe. What has not changed is not built again.
+/// Build an image from a recipe. Unchanged steps are taken from the cache.
 #[derive(Debug, Args)]
 pub struct Build {
-    /// The recipe; `-` is standard input.
+    /// Path to the recipe, or `-` for stdin.
     #[arg(value_hint = ValueHint::FilePath)]
     recipe: PathBuf,
-    /// The node's program [default: `stead-node` beside this program]
+    /// Path to the stead-node binary [default: `stead-node` next to this executable]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     stead_node: Option<PathBuf>,
-    /// Build base and kernel again even if nothing changed here: the mirror may have newer packages.
+    /// Rebuild the base and the kernel even if they are cached, to pick up newer packages.
     #[arg(long)]
     refresh: bool,
-    /// For instance images: also make the unified tar.
+    /// Also write a unified tarball (instance images only).
     #[arg(long)]
     unified: bool,
-    /// Only print the plan.
+    /// Print the build plan without building.
     #[arg(long)]
     dry_run: bool,
     /// Print JSON.
@@ -70,16 +70,16 @@ impl Run for Build {
         let seconds = began.elapsed().as_secs_f64();
         let (name, digest) = (&outcome.manifest.name, outcome.digest.short());
         app.output.print(match outcome.reused {
-            true => format!("image {name}: nothing to do, {digest} ({seconds:.1} s)\n"),
+            true => format!("image {name}: up to date, {digest} ({seconds:.1} s)\n"),
             false => {
-                format!("image {name}: {digest}, in {seconds:.1} s\n{}", super::describe(&outcome.manifest))
+                format!("image {name}: {digest}, built in {seconds:.1} s\n{}", super::describe(&outcome.manifest))
             }
         })?;
         Ok(Exit::SUCCESS)
     }
 }
 
-/// Shows how far a build is, while it runs.
+/// Runs a build and shows its progress as a spinner if stderr is a terminal.
 pub fn shown<T>(app: &App, build: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {
     let live = app.context.terminals.stderr;
     let bar = if live { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
@@ -100,7 +100,7 @@ fn describe_plan(plan: &BuildPlan) -> String {
     format!("image {}:\n{}", plan.name, steps(&plan.steps))
 }
 
-/// The steps of a plan as a table.
+/// Formats the steps of a plan as a table.
 pub fn steps(steps: &[PlanStep]) -> String {
     let rows: Vec<Vec<String>> = steps
         .iter()

@@ -1,4 +1,4 @@
-//! `stead image disk`, and what it shares with `iso` and `pxe`.
+//! `stead image disk`, and the options that it shares with `iso` and `pxe`.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -13,18 +13,19 @@ use stead_model::{
     metal::{Part, cmdline},
 };
 
-/// Write an image as the disk of a bare machine, for BIOS and UEFI.
+/// Write a bootable disk image for a bare-metal machine (BIOS and UEFI).
 ///
-/// Copy it to a disk with `dd bs=4M conv=fsync of=/dev/…`, which overwrites that disk, or give it to a virtual machine. At its first boot the node takes the room that
-/// is left for its data, if that room is blank. Later images go to the disk by `stead reboot --image`.
+/// Attach it to a VM, or copy it to a disk with `dd bs=4M conv=fsync of=/dev/…`, which overwrites that disk. On first
+/// boot the node uses the remaining space for data, provided that it is blank. Install later images with `stead reboot
+/// --image`.
 #[derive(Debug, Args)]
 pub struct Disk {
     #[command(flatten)]
     common: Common,
-    /// Room for an image, twice [default: what two of this one need, and at least 512MiB]
+    /// Size of each of the two A/B slots [default: twice the image size, at least 512MiB]
     #[arg(long, value_name = "SIZE")]
     slot_size: Option<Bytes>,
-    /// Use the boot loaders that machines with Secure Boot take.
+    /// Use signed boot loaders for machines with Secure Boot.
     #[arg(long)]
     secure_boot: bool,
     /// Print JSON.
@@ -32,44 +33,45 @@ pub struct Disk {
     json: bool,
 }
 
-/// What every form for bare machines takes.
+/// Options shared by all boot media commands.
 #[derive(Debug, Args)]
 pub struct Common {
-    /// The image, with a kernel.
+    /// Name of the image. It must include a kernel.
     pub name: ImageName,
-    /// The new file or folder; nothing is overwritten [default: named after the image]
+    /// File or directory to create; existing paths are never overwritten [default: derived from the image name]
     #[arg(short, long, value_name = "PATH", value_hint = ValueHint::AnyPath)]
     output: Option<PathBuf>,
-    /// The node's spec, as `node.json`. It has keys: whoever reads what is written has them. Kernel arguments in `node.cmdline`
-    /// beside it are added.
+    /// Node spec to embed (`node.json`). It contains private keys, which anyone with the output can read. Kernel
+    /// arguments in a `node.cmdline` file next to it are added.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     spec: Option<PathBuf>,
-    /// Arguments for the kernel, such as its console.
+    /// Kernel command-line arguments, such as the console.
     #[arg(long, value_name = "WORDS", default_value = metal::CONSOLES, allow_hyphen_values = true)]
     cmdline: String,
 }
 
 impl Common {
-    /// Where it is written: as typed, and whole.
+    /// Returns the output path as the user typed it, and as an absolute path.
     pub fn output(&self, app: &App, ending: &str) -> (PathBuf, PathBuf) {
         let typed = self.output.clone().unwrap_or_else(|| format!("{}{ending}", self.name).into());
         let whole = app.context.absolute(&typed);
         (typed, whole)
     }
 
-    /// The spec as a tar, if there is one.
+    /// Returns the node spec as a tar, if `--spec` was given.
     pub fn spec(&self, app: &App) -> Result<Option<Vec<u8>>> {
         let Some(path) = &self.spec else { return Ok(None) };
         let (spec, tar) = metal::spec_tar(&app.context.absolute(path))?;
         if spec.agent.is_none() {
             app.output.note(
-                "its spec has no agent, so nothing reaches its node: `stead serve` makes specs with one",
+                "the node spec has no agent configuration, so Stead cannot connect to the node; `stead \
+                 serve` generates specs that have one",
             );
         }
         Ok(Some(tar))
     }
 
-    /// The kernel arguments: those beside the spec, then `--cmdline`.
+    /// Returns the kernel arguments from the file next to the spec, followed by `--cmdline`.
     pub fn arguments(&self, app: &App) -> Result<String> {
         let own =
             self.spec.as_ref().map(|path| metal::spec_arguments(&app.context.absolute(path))).transpose()?;
@@ -78,15 +80,14 @@ impl Common {
         Ok(arguments)
     }
 
-    /// The image.
     pub fn image(&self, app: &App) -> Result<Bare> {
         Ok(Bare::of(&app.host.store()?, &self.name, &[])?)
     }
 }
 
-/// The image boots, and its node cannot begin.
+/// Warns that the image will boot, but the node cannot start without a spec.
 pub fn note_missing_spec(app: &App, or_else: &str) {
-    app.output.note(format_args!("its node has no spec yet: give one with --spec{or_else}"));
+    app.output.note(format_args!("the node has no spec yet; pass one with --spec{or_else}"));
 }
 
 impl Run for Disk {
@@ -110,7 +111,7 @@ impl Run for Disk {
         if !has_spec {
             note_missing_spec(
                 app,
-                &format!(", or write a tar with node.json to partition {}", Part::Spec.number()),
+                &format!(", or write a tar containing node.json to partition {}", Part::Spec.number()),
             );
         }
         Ok(Exit::SUCCESS)

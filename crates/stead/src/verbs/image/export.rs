@@ -10,15 +10,15 @@ use std::{fs::File, io, path::PathBuf};
 use stead_image::export;
 use stead_model::ImageName;
 
-/// Copy a container image out of the store, as an archive or a folder.
+/// Export a container image as an OCI archive or directory.
 ///
-/// The archive is the tar of an OCI layout. `docker load` and `podman load` read it, old ones too; skopeo knows it as
-/// `oci-archive:FILE`, and the folder as `oci:DIR`.
+/// The archive is a tar of an OCI layout. `docker load` and `podman load` accept it, including older versions. In
+/// skopeo, use `oci-archive:FILE` for the archive and `oci:DIR` for the directory.
 #[derive(Debug, Args)]
 pub struct Export {
-    /// The image, made by a recipe of kind `container`.
+    /// Name of an image built from a recipe with `kind: container`.
     name: ImageName,
-    /// A file; with a slash at its end a new folder; `-` for standard output [default: NAME.tar]
+    /// Output file, a new directory if it ends in a slash, or `-` for stdout [default: NAME.tar]
     #[arg(short, long, value_name = "FILE|DIR/|-", value_hint = ValueHint::AnyPath)]
     output: Option<PathBuf>,
 }
@@ -43,7 +43,7 @@ impl Run for Export {
 
 fn to_standard_output(app: &App, archive: &std::path::Path) -> Result<Exit> {
     if app.context.terminals.stdout {
-        return Err(Error::bad_input("an archive is not for a terminal: write it to a file, or into a pipe"));
+        return Err(Error::bad_input("refusing to write an archive to a terminal; redirect stdout or pass --output FILE"));
     }
     match io::copy(&mut File::open(archive)?, &mut app.output.out()) {
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Error::ReaderGone),

@@ -16,9 +16,10 @@ use stead_image::Store;
 use stead_machine::{MachineSpec, backend};
 use stead_model::Digest;
 
-/// Delete files that no image, no cluster and no machine uses, and saved starts of machines.
+/// Delete boot snapshots, and image files that no image, cluster or machine uses.
 ///
-/// An ordinary user's are in a store of the user's own, with copies of the images that their machines and clusters need.
+/// For a non-root user this cleans the user's own store, which holds copies of the images that their machines and
+/// clusters need.
 #[derive(Debug, Args)]
 pub struct Gc {
     /// Print JSON.
@@ -28,10 +29,10 @@ pub struct Gc {
 
 impl Run for Gc {
     fn run(self, app: &App) -> Result<Exit> {
-        let keep = in_use(&app.host).context("cannot find out what clusters use")?;
+        let keep = in_use(&app.host).context("cannot determine which images are in use")?;
         let store = Store::open(&app.host.own_images())?;
         if store.is_building()? {
-            app.output.note("stead: waits until no image or kernel is being built");
+            app.output.note("stead: waiting for running image and kernel builds to finish");
         }
         let mut report = store.gc(&keep)?;
         if app.host.own.join("containers").exists() {
@@ -53,7 +54,8 @@ impl Run for Gc {
     }
 }
 
-/// Everything that a cluster or a machine of this user was started with stays: it may be started again from it. Others have copies.
+/// Returns the blobs that this user's clusters and machines need in order to restart. Other users have their own
+/// copies.
 fn in_use(host: &Host) -> Result<BTreeSet<Digest>> {
     let mut keep = BTreeSet::new();
     for machine in Detached::list(host)? {

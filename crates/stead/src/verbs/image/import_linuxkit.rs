@@ -12,16 +12,16 @@ use stead_model::{
     linuxkit::{self, Imported},
 };
 
-/// Turn a file of LinuxKit's into a recipe.
+/// Convert a LinuxKit configuration into a recipe.
 ///
-/// Prints YAML for `stead image build`. Paths stay as they are: put it into the same folder. What has no equal here, such as containers of
-/// others, is named on standard error.
+/// Prints YAML for `stead image build`. Paths are not rewritten, so save the recipe in the same directory as the input.
+/// Anything without an equivalent in Stead, such as third-party containers, is listed on stderr.
 #[derive(Debug, Args)]
 pub struct ImportLinuxkit {
-    /// A file for `linuxkit build`; - for standard input.
+    /// Path to a `linuxkit build` configuration, or `-` for stdin.
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
-    /// The recipe's name [default: after the file's]
+    /// Name of the recipe [default: derived from the file name]
     #[arg(long)]
     name: Option<ImageName>,
 }
@@ -35,7 +35,7 @@ impl Run for ImportLinuxkit {
         };
         let Imported { recipe, left_out } = linuxkit::import(&file, &text, name)?;
         for what in left_out {
-            app.output.note(format_args!("stead: left out: {what}"));
+            app.output.note(format_args!("stead: not converted: {what}"));
         }
         app.output.print(recipe)?;
         Ok(Exit::SUCCESS)

@@ -8,14 +8,15 @@ use crate::{
 use clap::Args;
 use stead_image::metal::iso;
 
-/// Write an image as a CD, which boots from a USB stick, too: by BIOS and UEFI.
+/// Write a bootable ISO image for a CD or USB stick (BIOS and UEFI).
 ///
-/// The node keeps what it has to keep on a disk of the machine, if that is blank. The medium must stay in the machine.
+/// The node stores its persistent data on one of the machine's disks, provided that it is blank. The CD or USB stick
+/// must stay in the machine.
 #[derive(Debug, Args)]
 pub struct Iso {
     #[command(flatten)]
     common: Common,
-    /// Use the boot loaders that machines with Secure Boot take.
+    /// Use signed boot loaders for machines with Secure Boot.
     #[arg(long)]
     secure_boot: bool,
 }

@@ -10,14 +10,14 @@ use std::path::PathBuf;
 use stead_cluster::containers;
 use stead_model::ClusterName;
 
-/// Bring container images to all nodes of a running Kubernetes cluster.
+/// Load container images into all nodes of a running Kubernetes cluster.
 ///
-/// An archive is what `docker save`, `podman save` and recipes of kind `container` make.
+/// Accepts archives from `docker save`, `podman save` and `stead image export`.
 #[derive(Debug, Args)]
 pub struct Load {
-    /// The cluster.
+    /// Name of the cluster.
     cluster: ClusterName,
-    /// Archives of container images.
+    /// Container image archives to load.
     #[arg(required = true, value_hint = ValueHint::FilePath)]
     archives: Vec<PathBuf>,
 }
@@ -34,7 +34,7 @@ impl Run for Load {
                 result = containers::load(&app.host, &self.cluster, &archives, &events) => result.map_err(Error::from),
                 interrupted = progress::interrupted() => {
                     interrupted?;
-                    Err(Error::interrupted("interrupted: some nodes may have the images"))
+                    Err(Error::interrupted("interrupted; the images may have been loaded on some nodes"))
                 }
             };
             display.end(events).await;

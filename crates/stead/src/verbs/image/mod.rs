@@ -1,4 +1,4 @@
-//! `stead image`: a file each verb. Here: their list, and how a manifest is shown.
+//! The `stead image` commands, one per file, and their shared helpers.
 
 pub mod build;
 mod disk;
@@ -52,13 +52,13 @@ impl Run for Image {
 }
 
 impl Image {
-    /// Whether this is for the nodes of a cluster, not for the store.
+    /// Returns whether the command acts on a cluster's nodes rather than on the image store.
     pub fn is_for_cluster(&self) -> bool {
         matches!(self.verb, Verb::Load(_))
     }
 }
 
-/// The archive of a container image in the store, and its size in bytes.
+/// Returns the path and size of a container image's archive in the store.
 fn archive(app: &App, name: &ImageName) -> Result<(PathBuf, u64)> {
     let store = app.host.store()?;
     let (_, manifest) = store.manifest(name)?;
@@ -66,14 +66,15 @@ fn archive(app: &App, name: &ImageName) -> Result<(PathBuf, u64)> {
         Error::bad_input_hint(
             format!("image {name} is not a container image"),
             format!(
-                "a recipe with `kind: container` makes one; `stead image show {name} --json` lists the files of this image"
+                "container images are built from recipes with `kind: container`; run `stead image show \
+                 {name} --json` to list this image's files"
             ),
         )
     })?;
     Ok((store.blob(&archive.digest), archive.size.0))
 }
 
-/// The files of an image as a table.
+/// Formats the files of an image as a table.
 fn describe(manifest: &Manifest) -> String {
     let rows: Vec<Vec<String>> = store::artifacts(manifest)
         .into_iter()

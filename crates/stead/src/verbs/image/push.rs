@@ -15,23 +15,23 @@ use stead_image::{
 };
 use stead_model::{ImageName, images::Reference};
 
-/// Send a container image to a registry.
+/// Push a container image to a registry.
 ///
-/// Prints its name by digest. Layers that the registry has are not sent again. Credentials are those of `podman login`,
-/// `skopeo login` and `docker login`.
+/// Prints the image's reference by digest. Layers that the registry already has are skipped. Uses the credentials from
+/// `podman login`, `skopeo login` or `docker login`.
 #[derive(Debug, Args)]
 pub struct Push {
-    /// An image of the store, made by a recipe of kind `container`; or the folder or tar of an OCI layout, with `:REF` when there
-    /// are several images in it.
+    /// Name of an image built with `kind: container`, or the path to an OCI layout (directory or tar). Append `:REF` if
+    /// the layout contains several images.
     #[arg(value_name = "NAME|LAYOUT[:REF]", value_hint = ValueHint::AnyPath)]
     image: String,
-    /// The name that it gets, e.g. `registry.example/tools/toolbox:1`.
+    /// Destination reference, for example `registry.example/tools/toolbox:1`.
     #[arg(value_name = "REGISTRY/REPOSITORY:TAG")]
     to: Reference,
-    /// Also trust the authorities in this file (PEM).
+    /// PEM file with additional CA certificates to trust.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     ca: Vec<PathBuf>,
-    /// Send without encryption, credentials too. A registry on this host may go without TLS anyway.
+    /// Use HTTP instead of HTTPS, which also exposes credentials. Not needed for a registry on localhost.
     #[arg(long)]
     plain_http: bool,
     /// Print JSON.
@@ -42,7 +42,7 @@ pub struct Push {
 impl Run for Push {
     fn run(self, app: &App) -> Result<Exit> {
         let (Some(tag), None) = (&self.to.tag, &self.to.digest) else {
-            return Err(Error::bad_input(format!("{}: an image is sent to a tag, not to a digest", self.to)));
+            return Err(Error::bad_input(format!("cannot push to {}: the destination must be a tag, not a digest", self.to)));
         };
         let image = self.image(app)?;
         let access = Access {
@@ -54,7 +54,7 @@ impl Run for Push {
         let (shown, output) = (bar.clone(), app.output.clone());
         let report = Arc::new(move |event| match event {
             Event::At(bytes) => shown.set_position(bytes),
-            Event::Again(why) => shown.suspend(|| output.note(format_args!("warning: {why}; trying again"))),
+            Event::Again(why) => shown.suspend(|| output.note(format_args!("warning: {why}; retrying"))),
         });
         let pushed =
             app.wait(async { Ok(registry::push(&image, &self.to.repository, tag, &access, report).await?) });
@@ -69,13 +69,13 @@ impl Run for Push {
 }
 
 impl Push {
-    /// The image that was named. What may be a name is one; `./NAME` is a folder.
+    /// Resolves the image argument. A valid image name refers to the store; use `./NAME` for a directory.
     fn image(&self, app: &App) -> Result<Packed> {
         let (path, reference) = match self.image.parse::<ImageName>() {
             Ok(name) => (super::archive(app, &name)?.0, None),
             Err(_) => {
                 let layout = container::typed(&self.image, |path| app.context.absolute(path));
-                let none = || Error::bad_input(format!("there is no image or OCI layout {}", self.image));
+                let none = || Error::bad_input(format!("image or OCI layout \"{}\" not found", self.image));
                 let layout = layout.ok_or_else(none)?;
                 (layout.path.into(), layout.reference)
             }
@@ -84,7 +84,7 @@ impl Push {
     }
 }
 
-/// Shows how much is sent.
+/// Returns a progress bar for the upload, hidden unless stderr is a terminal.
 fn bar(app: &App, image: &Packed) -> ProgressBar {
     if !app.context.terminals.stderr {
         return ProgressBar::hidden();

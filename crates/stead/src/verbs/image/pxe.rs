@@ -8,10 +8,11 @@ use crate::{
 use clap::Args;
 use stead_image::metal::pxe;
 
-/// Write an image as files for a web server, from which iPXE boots it: a script, a kernel and an initrd.
+/// Write network boot files for iPXE: a script, a kernel and an initrd.
 ///
-/// Have machines load `boot.ipxe`. A spec that is given here is in the initrd, for everybody who asks the server: `stead serve` gives each
-/// machine its own, and only to that machine.
+/// Serve the directory with any web server and have machines load `boot.ipxe`. A spec passed with --spec is embedded in
+/// the initrd, where anyone who can reach the server can read it. Use `stead serve` to give each machine its own spec
+/// privately.
 #[derive(Debug, Args)]
 pub struct Pxe {
     #[command(flatten)]
@@ -25,7 +26,7 @@ impl Run for Pxe {
         pxe::write(&self.common.image(app)?, &options, &to)?;
         app.output.print(format!("{}/boot.ipxe\n", typed.display()))?;
         if options.spec.is_none() {
-            note_missing_spec(app, ", or have `stead serve` boot its machine");
+            note_missing_spec(app, ", or boot the machine with `stead serve`");
         }
         Ok(Exit::SUCCESS)
     }

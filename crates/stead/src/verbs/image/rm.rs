@@ -7,10 +7,10 @@ use crate::{
 use clap::Args;
 use stead_model::ImageName;
 
-/// Remove images by name. The next `gc` deletes their files.
+/// Remove images. Their files are deleted by the next `stead image gc`.
 #[derive(Debug, Args)]
 pub struct Rm {
-    /// The images.
+    /// Names of the images to remove.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<ImageName>,
 }

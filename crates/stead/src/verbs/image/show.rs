@@ -9,12 +9,12 @@ use std::{collections::BTreeMap, path::PathBuf};
 use stead_image::store;
 use stead_model::ImageName;
 
-/// Show one image: layers, digests, packages.
+/// Show an image's layers, digests and packages.
 #[derive(Debug, Args)]
 pub struct Show {
-    /// The image.
+    /// Name of the image.
     name: ImageName,
-    /// Print JSON: the manifest and the path of every file.
+    /// Print JSON with the manifest and the path of every file.
     #[arg(long)]
     json: bool,
 }

@@ -12,21 +12,21 @@ use serde_json::json;
 use std::{fs, path::PathBuf, time::Instant};
 use stead_image::kernel::build;
 
-/// Build a kernel from Debian's source, for nodes in virtual machines.
+/// Build a kernel for VM nodes from Debian's source.
 ///
-/// All that it has is built in. It goes into the store of images: a recipe with `kernel: {build: [minimal]}` uses it. What has not
-/// changed is not built again, and a build that was interrupted goes on where it was.
+/// The kernel has no modules; all features are built in. It is saved in the image store, where recipes with `kernel:
+/// {build: [minimal]}` use it. An unchanged kernel is not rebuilt, and an interrupted build resumes.
 #[derive(Debug, Args)]
 pub struct Build {
     #[command(flatten)]
     wanted: Wanted,
-    /// Also copy `vmlinux` and `bzImage` to this folder.
+    /// Also copy `vmlinux` and `bzImage` to this directory.
     #[arg(long, short, value_name = "DIR", value_hint = ValueHint::DirPath)]
     output: Option<PathBuf>,
-    /// Number of compilers at a time [default: one a processor]
+    /// Number of parallel compile jobs [default: number of CPUs]
     #[arg(long, short, value_name = "NUMBER")]
     jobs: Option<usize>,
-    /// Only print the plan.
+    /// Print the build plan without building.
     #[arg(long)]
     dry_run: bool,
     /// Print JSON.
@@ -51,9 +51,9 @@ impl Run for Build {
         let files = [("vmlinux", Some(&made.vmlinux)), ("bzImage", made.bzimage.as_ref())];
         let files = files.into_iter().filter_map(|(name, file)| Some((name, file?)));
         if let Some(dir) = self.output.map(|dir| app.context.absolute(&dir)) {
-            fs::create_dir_all(&dir).named_by_user(format!("cannot make {}", dir.display()))?;
+            fs::create_dir_all(&dir).named_by_user(format!("cannot create {}", dir.display()))?;
             for (name, file) in files.clone() {
-                let bytes = fs::read(store.blob(&file.digest)).context("cannot read the store")?;
+                let bytes = fs::read(store.blob(&file.digest)).context("cannot read the kernel from the image store")?;
                 let to = dir.join(name);
                 stead_files::write_by_way_of(&dir, &to, &bytes, 0o644, stead_files::Durability::Durable)
                     .named_by_user(format!("cannot write {}", to.display()))?;
@@ -73,7 +73,7 @@ impl Run for Build {
             .collect();
         let seconds = began.elapsed().as_secs_f64();
         let table = output::table(&["  FILE", "SIZE", "PATH"], &rows);
-        app.output.print(format!("kernel {}, in {seconds:.1} s\n{table}", made.release))?;
+        app.output.print(format!("kernel {}, built in {seconds:.1} s\n{table}", made.release))?;
         Ok(Exit::SUCCESS)
     }
 }

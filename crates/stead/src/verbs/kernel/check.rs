@@ -8,25 +8,25 @@ use crate::{
 use clap::{Args, ValueEnum, builder::PossibleValue};
 use stead_image::kernel::needs::{self, Finding, Purpose, Weight};
 
-/// Say which options a kernel lacks, who needs them, and what for.
+/// Check a kernel for the options that nodes, hypervisors and engines need.
 ///
-/// Without `--for` it looks for everything, and the exit code is 0. With it, the exit code is 1 when something required is missing.
+/// Without `--for`, reports on every purpose and exits 0. With `--for`, exits 1 if a required option is missing.
 #[derive(Debug, Args)]
 pub struct Check {
-    /// A file, an image, or CLUSTER/NODE; this host's own kernel when absent.
+    /// A configuration or kernel file, an image name, or CLUSTER/NODE [default: this host's kernel]
     kernel: Option<String>,
-    /// What the kernel is for; may be repeated.
+    /// Purpose to check the kernel for. Can be repeated.
     #[arg(long = "for", value_name = "PURPOSE", value_delimiter = ',', ignore_case = true)]
     purposes: Vec<Word>,
-    /// Show what is there, too.
+    /// Also list the options that are present.
     #[arg(long, short)]
     all: bool,
-    /// Print JSON: everything that was looked for.
+    /// Print JSON with the result for every option.
     #[arg(long)]
     json: bool,
 }
 
-/// A purpose as a word of the command line.
+/// A [`Purpose`] as a command-line value.
 #[derive(Debug, Clone, Copy)]
 struct Word(Purpose);
 
@@ -70,20 +70,20 @@ impl Run for Check {
     }
 }
 
-/// What one purpose needs, as text.
+/// Formats the findings for one purpose.
 fn section(purpose: Purpose, findings: &[&Finding], all: bool) -> String {
     let missing =
         |useful: bool| findings.iter().filter(|f| !f.ok && (f.weight == Weight::Useful) == useful).count();
     let verdict = match (missing(false), missing(true)) {
-        (0, 0) => "has everything".to_owned(),
-        (0, 1) => "works; a useful option is missing".to_owned(),
-        (0, useful) => format!("works; {useful} useful options are missing"),
+        (0, 0) => "all options are present".to_owned(),
+        (0, 1) => "works; 1 recommended option is missing".to_owned(),
+        (0, useful) => format!("works; {useful} recommended options are missing"),
         (required, _) => format!("does not work: {required} required options are missing"),
     };
     let row = |f: &&Finding| {
         let found = match (f.ok, f.weight) {
             (false, Weight::BuiltIn) => format!("{}, must be y", f.found),
-            (false, Weight::Useful) => format!("{}, useful", f.found),
+            (false, Weight::Useful) => format!("{}, recommended", f.found),
             _ => f.found.to_string(),
         };
         vec![format!("  CONFIG_{}", f.option), found, f.reason.to_owned()]

@@ -13,20 +13,21 @@ use std::{
 };
 use stead_image::kernel::build::{self, Draft};
 
-/// Show the whole configuration of a kernel to be built, or change it.
+/// Print or edit the complete configuration of a kernel without building it.
 ///
-/// An option that the kernel cannot have is an error that says why.
+/// If a requested option cannot be set, the error explains why.
 #[derive(Debug, Args)]
 pub struct Config {
     #[command(flatten)]
     wanted: Wanted,
-    /// Show only the smallest part from which, over `minimal`, the rest follows.
+    /// Print only the smallest fragment that reproduces the configuration on top of `minimal`.
     #[arg(long)]
     smallest: bool,
-    /// Change it in the kernel's own menu, and write the smallest part to this file; what it has already is the beginning.
+    /// Edit the configuration in menuconfig and save the smallest fragment to this file. An existing file is loaded
+    /// first.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     edit: Option<PathBuf>,
-    /// With --edit: as text, in the editor that VISUAL or EDITOR names.
+    /// With --edit, use the text editor in VISUAL or EDITOR instead of menuconfig.
     #[arg(long, requires = "edit")]
     text: bool,
 }
@@ -54,16 +55,16 @@ impl Run for Config {
         )
         .named_by_user(format!("cannot write {}", file.display()))?;
         let count = part.settings().count();
-        app.output.print(format!("{}: {count} options besides those of minimal\n", file.display()))?;
+        app.output.print(format!("{}: {count} options in addition to minimal\n", file.display()))?;
         Ok(Exit::SUCCESS)
     }
 }
 
-/// Lets the user change the draft's file.
+/// Opens the draft in menuconfig or a text editor.
 fn edit(app: &App, draft: &Draft, as_text: bool) -> Result<()> {
     let mut command = if as_text {
         let editor = app.context.editor.as_deref().unwrap_or("editor");
-        // As git and others have it, an editor may come with arguments.
+        // As in git, the editor setting may include arguments.
         let mut words = editor.split_whitespace();
         let mut command = Command::new(words.next().unwrap_or("editor"));
         command.args(words).arg(draft.file());
@@ -71,8 +72,8 @@ fn edit(app: &App, draft: &Draft, as_text: bool) -> Result<()> {
     } else {
         if !(app.context.terminals.stdin && app.context.terminals.stdout) {
             return Err(Error::bad_input_hint(
-                "the kernel's menu needs a terminal",
-                "use --text with an editor",
+                "menuconfig requires a terminal",
+                "pass --text to use a text editor instead",
             ));
         }
         let mut command = draft.menu()?;
@@ -83,7 +84,7 @@ fn edit(app: &App, draft: &Draft, as_text: bool) -> Result<()> {
     let name = command.get_program().to_string_lossy().into_owned();
     let status = command.status().context(format!("cannot run {name}"))?;
     if !status.success() {
-        return Err(Error::failed(format!("{name} ended with {status}: nothing was changed")));
+        return Err(Error::failed(format!("{name} failed ({status}); nothing was changed")));
     }
     Ok(())
 }

@@ -8,14 +8,14 @@ use crate::{
 use clap::Args;
 use serde_json::json;
 
-/// Show in which options two kernels differ.
+/// Compare the configurations of two kernels.
 ///
-/// The exit code is 1 when they differ, as diff(1) has it.
+/// Like diff(1), exits 1 if they differ.
 #[derive(Debug, Args)]
 pub struct Diff {
-    /// A file, an image, or CLUSTER/NODE.
+    /// First kernel: a configuration or kernel file, an image name, or CLUSTER/NODE.
     one: String,
-    /// Another.
+    /// Second kernel, in any of the same forms.
     other: String,
     /// Print JSON.
     #[arg(long)]

@@ -6,12 +6,12 @@ use crate::{
 };
 use clap::Args;
 
-/// Put parts of a configuration together; of an option that several set, the last setting counts.
+/// Merge kernel config fragments. If several set an option, the last one wins.
 ///
-/// Prints the result; what was set twice is named on standard error.
+/// Prints the merged configuration, and reports overridden options on stderr.
 #[derive(Debug, Args)]
 pub struct Merge {
-    /// Files, images, or CLUSTER/NODE, in order.
+    /// Configuration or kernel files, image names, or CLUSTER/NODE, in merge order.
     #[arg(required = true)]
     parts: Vec<String>,
 }
@@ -22,7 +22,7 @@ impl Run for Merge {
         for part in &self.parts {
             for one in whole.merge(super::named(app, part)?) {
                 app.output
-                    .note(format_args!("{part}: CONFIG_{} is {}, was {}", one.name, one.now, one.before));
+                    .note(format_args!("{part}: CONFIG_{} is now {}, was {}", one.name, one.now, one.before));
             }
         }
         app.output.print(whole.to_string())?;

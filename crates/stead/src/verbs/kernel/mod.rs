@@ -1,4 +1,4 @@
-//! `stead kernel`: a file each verb. Here: their list, and where a configuration comes from.
+//! The `stead kernel` commands, one per file, and the code that locates a kernel configuration.
 
 mod build;
 mod check;
@@ -21,13 +21,13 @@ use stead_image::{
 };
 use stead_model::{ClusterName, ImageName, agent::ExecRequest, recipe::Debian};
 
-/// Where this host's kernel shows its configuration, if it was built to do so.
+/// The running kernel's configuration, if it was built with `CONFIG_IKCONFIG_PROC`.
 const OWN: &str = "/proc/config.gz";
 
-/// Build kernels, see what they are configured with, and what engines need of them.
+/// Build kernels, and inspect or check their configurations.
 ///
-/// A configuration is read from a file (the text, compressed or not), out of a kernel that carries its own, from an image, or from
-/// the running node CLUSTER/NODE.
+/// A configuration can be read from a text file (optionally compressed), a kernel that embeds it, an image, or a
+/// running node (CLUSTER/NODE).
 #[derive(Debug, Args)]
 pub struct Kernel {
     #[command(subcommand)]
@@ -48,19 +48,20 @@ impl Run for Kernel {
     }
 }
 
-/// A kernel that is built from Debian's source, as it is asked for.
+/// Options that select a kernel to build from Debian's source.
 #[derive(Debug, Args)]
 struct Wanted {
-    /// Parts of its configuration, later ones over earlier ones: `minimal`, which is always there, `full`, or files.
+    /// Config fragments: `minimal`, `full` or file paths. Later ones override earlier ones, and `minimal` is always
+    /// applied first.
     #[arg(long, value_name = "PART", value_delimiter = ',', default_value = "minimal")]
     config: Vec<String>,
-    /// Debian's suite that the source comes from.
+    /// Debian suite to take the kernel source from.
     #[arg(long, default_value = "trixie")]
     suite: String,
-    /// Another mirror than Debian's own.
+    /// Debian mirror to use instead of deb.debian.org.
     #[arg(long, value_name = "URL", value_hint = ValueHint::Url)]
     mirror: Option<String>,
-    /// Ask the mirror for a newer source.
+    /// Check the mirror for a newer source package.
     #[arg(long)]
     refresh: bool,
 }
@@ -68,7 +69,7 @@ struct Wanted {
 impl Wanted {
     fn request(&self, app: &App) -> Result<KernelRequest> {
         let debian = Debian::archive(&self.suite, self.mirror.as_deref());
-        let debian = debian.map_err(|why| Error::bad_input(format!("--suite or --mirror: {why}")))?;
+        let debian = debian.map_err(|why| Error::bad_input(format!("invalid --suite or --mirror: {why}")))?;
         let part = |part: &String| match part.starts_with('~') {
             true => app.context.absolute(part.as_ref()).display().to_string(),
             false => part.clone(),
@@ -83,7 +84,7 @@ impl Wanted {
     }
 }
 
-/// The configuration of this host's kernel.
+/// Reads the configuration of the host's kernel.
 fn own() -> Result<Config> {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let installed = installed(&release);
@@ -91,24 +92,24 @@ fn own() -> Result<Config> {
         Some(path) => Config::read(&fs::read(path).context(path)?).context(path),
         None => Err(Error::failed_hint(
             format!(
-                "this host's kernel does not show its configuration: there is neither {OWN} nor {installed}"
+                "cannot find this host's kernel configuration: neither {OWN} nor {installed} exists"
             ),
-            "name a configuration, a kernel, an image or CLUSTER/NODE",
+            "pass a configuration file, a kernel, an image name or CLUSTER/NODE",
         )),
     }
 }
 
-/// Where distributions install it.
+/// Returns the path at which distributions install a kernel's configuration.
 fn installed(release: &str) -> String {
     format!("/boot/config-{release}")
 }
 
-/// The configuration that the user means.
+/// Reads the configuration that an argument refers to, trying a file, CLUSTER/NODE and an image name in that order.
 fn named(app: &App, name: &str) -> Result<Config> {
     let path = app.context.absolute(name.as_ref());
     if name == "-" || path.exists() {
         if path.metadata().is_ok_and(|about| about.file_type().is_char_device()) {
-            return Err(Error::bad_input(format!("{name} is a device, and no kernel")));
+            return Err(Error::bad_input(format!("{name} is a device, not a kernel or configuration file")));
         }
         return Config::read(&read_bytes(app, name.as_ref(), MAX_FILE_BYTES)?).context(name);
     }
@@ -120,7 +121,7 @@ fn named(app: &App, name: &str) -> Result<Config> {
     }
     match name.parse::<ImageName>() {
         Ok(image) => of_image(app, &image),
-        Err(_) => Err(Error::bad_input(format!("there is no file {name}"))),
+        Err(_) => Err(Error::bad_input(format!("file {name} not found"))),
     }
 }
 
@@ -136,28 +137,28 @@ async fn of_node(app: &App, cluster: &ClusterName, node: &str) -> Result<Config>
             match event {
                 Event::Stdout(more) => bytes.extend_from_slice(&more),
                 Event::Exit(exit) if exit.code == 0 => {
-                    return Config::read(&bytes).context(format!("{path} of {cluster}/{node}"));
+                    return Config::read(&bytes).context(format!("{path} on {cluster}/{node}"));
                 }
                 _ => {}
             }
         }
     }
-    Err(Error::failed(format!("the kernel of {cluster}/{node} does not show its configuration")))
+    Err(Error::failed(format!("cannot find the kernel configuration on {cluster}/{node}")))
 }
 
-/// The kernel's layer of an image has it beside the modules.
+/// Reads the configuration from an image's kernel layer.
 fn of_image(app: &App, image: &ImageName) -> Result<Config> {
     let store = app.host.store()?;
     let (_, manifest) = store.manifest(image)?;
     let release = manifest.boot.as_ref().and_then(|boot| boot.kernel_release.as_ref());
     let layer = manifest.layers.iter().find(|layer| layer.name == "kernel");
     let (Some(release), Some(layer)) = (release, layer) else {
-        return Err(Error::bad_input(format!("image {image} has no kernel of its own")));
+        return Err(Error::bad_input(format!("image {image} does not include a kernel")));
     };
     let read = tools::UNSQUASHFS.program().arg("-cat").arg(store.blob(&layer.artifact.digest));
     let bytes = tools::output(&read.arg(&installed(release)[1..]))?.stdout;
     if bytes.is_empty() {
-        return Err(Error::failed(format!("image {image} has no configuration of its kernel")));
+        return Err(Error::failed(format!("image {image} does not include its kernel's configuration")));
     }
     Config::read(&bytes).context(format!("image {image}"))
 }
