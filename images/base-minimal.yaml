@@ -1,5 +1,5 @@
-# `base` on a kernel of our own, for virtual machines: all that it has is built in, so that it boots sooner. Everything but the
-# kernel is shared with `base`.
+# `base` with a minimal kernel for VMs. All drivers are built in, so it boots faster. Every layer except the kernel is
+# shared with `base`.
 name: base-minimal
 description: Debian 13 node without an engine, on a minimal kernel
 base:

@@ -1,10 +1,10 @@
-# The DNS of a Kubernetes cluster, in the version that this Kubernetes was released with.
+# The cluster DNS server, in the version that this Kubernetes release ships with.
 name: coredns
 kind: container
 description: CoreDNS 1.14 for Kubernetes
 base: scratch
 programs:
-  # In the module of Kubernetes: most of what it needs is compiled for that anyway.
+  # Built from the Kubernetes module, which already compiles most of its dependencies.
   - go:
       dir: kubernetes
       packages: [./coredns]

@@ -1,4 +1,4 @@
-# debian-12 as Ansible wants it: with Python and an ssh server, which lets root log in by key only.
+# debian-12 for Ansible: adds Python and an SSH server that allows root login by key only.
 name: debian-12-managed
 kind: instance
 description: Debian 12 (bookworm) with Python and an ssh server, for Ansible
@@ -17,7 +17,7 @@ base:
       - systemd-sysv
       # networkd waits for udev, because /sys is writable in a container.
       - udev
-      # For Ansible and its module apt.
+      # For Ansible and its apt module.
       - openssh-server
       - python3
       - python3-apt

@@ -18,6 +18,6 @@ base:
       # networkd waits for udev, because /sys is writable in a container.
       - udev
 
-# Addresses by DHCP and router advertisements, with the LAN's own name servers. Sandboxing of services that an unprivileged container may
-# not have is off, and units that the engine or the node stand in for are masked.
+# Configures addresses and DNS by DHCP and router advertisements. Disables service sandboxing that unprivileged
+# containers cannot use, and masks units whose job the engine or the node does.
 overlays: [debian-12]

@@ -23,13 +23,13 @@ base:
       - xfsprogs
       - xz-utils
       - zstd
-      # For people.
+      # For interactive use.
       - iputils-ping
 kernel:
   package: linux-image-cloud-amd64
 
-# The production setup that Incus recommends. In a namespace machine most of these belong to the host and stay as they
-# are there: the node sees a copy with its own value.
+# The production settings that Incus recommends. On a namespace machine most of these belong to the host and are not
+# changed; the node sees a copy with its own value.
 sysctl:
   fs.aio-max-nr: 524288
   fs.inotify.max_queued_events: 1048576
@@ -44,7 +44,7 @@ sysctl:
   vm.max_map_count: 262144
 
 files:
-  # The ranges that unprivileged containers' users are mapped to.
+  # The ID ranges for unprivileged containers.
   - {path: /etc/subuid, contents: "root:1000000:1000000000\n"}
   - {path: /etc/subgid, contents: "root:1000000:1000000000\n"}
   - {path: /var/log/incus, directory: true, mode: "0700"}
@@ -53,7 +53,7 @@ services:
   - name: incusd
     command: [/usr/libexec/incus/incusd, --group, incus-admin, --logfile, /var/log/incus/incus.log]
     environment:
-      # As in Debian's /etc/default/incus.
+      # Matches Debian's /etc/default/incus.
       PATH: /usr/libexec/incus:/usr/sbin:/usr/bin:/sbin:/bin
     ready:
       unix_socket: /var/lib/incus/unix.socket

@@ -1,4 +1,4 @@
-# A node that runs Incus 7 (backports of Debian 13), for tests of the next version. `make images` does not build it.
+# A node that runs Incus 7 (Debian 13 backports), for testing the next version. `make images` does not build it.
 name: incus7-node
 description: Debian 13 node with Incus 7
 engine: incus
@@ -23,11 +23,11 @@ base:
       - xfsprogs
       - xz-utils
       - zstd
-      # For people.
+      # For interactive use.
       - iputils-ping
 
-# The production setup that Incus recommends. In a namespace machine most of these belong to the host and stay as they
-# are there: the node sees a copy with its own value.
+# The production settings that Incus recommends. On a namespace machine most of these belong to the host and are not
+# changed; the node sees a copy with its own value.
 sysctl:
   fs.aio-max-nr: 524288
   fs.inotify.max_queued_events: 1048576
@@ -42,7 +42,7 @@ sysctl:
   vm.max_map_count: 262144
 
 files:
-  # The ranges that unprivileged containers' users are mapped to.
+  # The ID ranges for unprivileged containers.
   - {path: /etc/subuid, contents: "root:1000000:1000000000\n"}
   - {path: /etc/subgid, contents: "root:1000000:1000000000\n"}
   - {path: /var/log/incus, directory: true, mode: "0700"}
@@ -51,7 +51,7 @@ services:
   - name: incusd
     command: [/usr/libexec/incus/incusd, --group, incus-admin, --logfile, /var/log/incus/incus.log]
     environment:
-      # As in Debian's /etc/default/incus.
+      # Matches Debian's /etc/default/incus.
       PATH: /usr/libexec/incus:/usr/sbin:/usr/bin:/sbin:/bin
     ready:
       unix_socket: /var/lib/incus/unix.socket

@@ -1,5 +1,5 @@
-# A Kubernetes node, for control planes and workers alike. The node starts the components itself: there are no services here.
-# Compiling it the first time takes about twenty minutes of one processor.
+# A Kubernetes node for both control planes and workers. stead-node starts the components, so the recipe defines no
+# services. The first build takes about twenty CPU-minutes.
 name: kubernetes-node
 description: Debian 13 node with Kubernetes 1.37
 engine: kubernetes
@@ -7,7 +7,7 @@ base:
   debian:
     suite: trixie
     packages:
-      # What containerd starts containers with: runc for all, crun where pods have user namespaces of their own.
+      # OCI runtimes: runc by default, and crun for pods with user namespaces.
       - crun
       - runc
       # kubelet, kube-proxy and the CNI plugins run these programs or need these files.
@@ -21,19 +21,20 @@ base:
       - nftables
       - socat
       - util-linux
-      # For clusters with a registry of their own.
+      # For clusters with a private registry.
       - docker-registry
-      # For people.
+      # For interactive use.
       - iputils-ping
 kernel:
   package: linux-image-cloud-amd64
 
 programs:
-  # One module with all versions in its go.mod, so that what several programs need is compiled once.
+  # A single go.mod pins all versions, so shared dependencies are compiled once.
   - go:
       dir: kubernetes
       packages:
-        # Two programs: with all in one, each of a worker's two processes would take 7 MiB of memory more and map 60 MiB more.
+        # Two binaries: with a single one, each of a worker's two processes would use 7 MiB more memory and map 60 MiB
+        # more.
         - path: ./control-plane
           name: kube-control-plane
           links:
@@ -49,7 +50,7 @@ programs:
           name: kube-node
           links: [kube-proxy, kubelet]
         - sigs.k8s.io/cri-tools/cmd/crictl
-      # As upstream builds them: gRPC without its tracing pages, which would keep the linker from dropping unused code.
+      # As in upstream builds, omit gRPC's tracing pages, which stop the linker from dropping unused code.
       tags: [grpcnotrace]
       variables:
         k8s.io/client-go/pkg/version.gitMajor: {version_of: k8s.io/kubernetes, part: major}
@@ -60,8 +61,8 @@ programs:
         k8s.io/component-base/version.gitVersion: {version_of: k8s.io/kubernetes}
         sigs.k8s.io/cri-tools/pkg/version.Version: {version_of: sigs.k8s.io/cri-tools}
     to: /usr/bin
-  # Debian's is too old for pods with user namespaces. A module of its own, because it needs an older part of Kubernetes, but
-  # with the other versions of that module. The tags leave out what nodes do not use.
+  # Debian's containerd is too old for pods with user namespaces. It has a separate module because it needs an older
+  # Kubernetes library; the other versions match the Kubernetes module. The tags omit features that nodes do not use.
   - go:
       dir: containerd
       packages:
@@ -72,7 +73,7 @@ programs:
       variables:
         github.com/containerd/containerd/v2/version.Version: {version_of: github.com/containerd/containerd/v2}
     to: /usr/bin
-  # The only plugins that a cluster of ours uses; Debian's package has all, in 55 MB.
+  # Only the CNI plugins that Stead's clusters use. Debian's package with all of them is 55 MB.
   - go:
       dir: kubernetes
       packages:
@@ -86,7 +87,7 @@ programs:
           version_of: github.com/containernetworking/plugins
     to: /opt/cni/bin
 
-# The first holds the namespaces of each pod, so nothing runs without it.
+# pause holds each pod's namespaces, so no pod runs without it.
 images:
   - recipe: pause.yaml
   - recipe: coredns.yaml
@@ -100,7 +101,7 @@ files:
   - {path: /usr/lib/stead/kubernetes/30-runtimes.json, source: manifests/30-runtimes.json}
 
 sysctl:
-  # Each pod's containers are watched.
+  # Every container needs inotify watches.
   fs.inotify.max_user_instances: 8192
   fs.inotify.max_user_watches: 1048576
 

@@ -1,10 +1,10 @@
-# Makes a folder of a node into a volume when a pod asks for one.
+# Provisions persistent volumes from directories on the nodes.
 name: local-path-provisioner
 kind: container
 description: Rancher's local path provisioner for Kubernetes
 base: scratch
 programs:
-  # In the module of Kubernetes, as CoreDNS.
+  # Built from the Kubernetes module, like CoreDNS.
   - go:
       dir: kubernetes
       packages: [github.com/rancher/local-path-provisioner]

@@ -24,12 +24,12 @@ base:
       - xfsprogs
       - xz-utils
       - zstd
-      # For people.
+      # For interactive use.
       - iputils-ping
 kernel:
   package: linux-image-cloud-amd64
 
-# As incus-node.
+# See incus-node.yaml.
 sysctl:
   fs.aio-max-nr: 524288
   fs.inotify.max_queued_events: 1048576
@@ -44,7 +44,7 @@ sysctl:
   vm.max_map_count: 262144
 
 files:
-  # The ranges that unprivileged containers' users are mapped to.
+  # The ID ranges for unprivileged containers.
   - {path: /etc/subuid, contents: "root:1000000:1000000000\n"}
   - {path: /etc/subgid, contents: "root:1000000:1000000000\n"}
   - {path: /var/log/lxd, directory: true, mode: "0700"}

@@ -1,15 +1,15 @@
-# A node for bare machines: as `base`, with the kernel that has drivers for all of Debian's hardware. Cards that need firmware get it by
-# Debian's packages, from the component non-free-firmware.
+# A bare-metal node: `base` with Debian's full kernel, which has all hardware drivers. For devices that need firmware,
+# add packages from the non-free-firmware component.
 name: metal
-description: Debian 13 node for bare machines
+description: Debian 13 node for bare metal
 base:
   debian:
     suite: trixie
-    # e2fsprogs: a blank data disk is given ext4. kmod: finds drivers for what is in the machine.
+    # e2fsprogs formats a blank data disk as ext4. kmod loads drivers for the machine's hardware.
     packages: [e2fsprogs, iproute2, iputils-ping, kmod, mount]
 kernel:
   package: linux-image-amd64
-# What the node keeps: the rest of the disk that it was booted from, or a blank disk.
+# Persistent data goes to the free space on the boot disk, or to a blank disk.
 disks:
   - name: data
     match: {serial: data}

@@ -1,5 +1,5 @@
-# For trying out a cluster: a shell with the usual programs, a server that answers with the name of its host, and a client
-# that counts the answers. Also what prepares the folders of local volumes.
+# For trying out a cluster: a shell with common tools, a server that responds with its hostname, and a client that
+# counts the responses. It also serves as the helper that prepares directories for local volumes.
 name: toolbox
 kind: container
 description: Shell, network tools and a server that says its name
