@@ -1,6 +1,7 @@
-//! What a plan is for, put to the planner in its own words: a snapshot and a policy.
+//! Translates a goal, such as draining a member, into a snapshot and a policy for the planner.
 //!
-//! Owns which instances take part. Does not own where they go: that is `stead-placement`, whose rules hold for every aim.
+//! This module decides which instances may move. `stead-placement` decides where they go, by the same rules for every
+//! goal.
 
 use std::collections::BTreeSet;
 use stead_placement::{
@@ -11,41 +12,37 @@ use stead_placement::{
     snapshot::{InstanceId, MemberName, SnapshotError},
 };
 
-/// What a plan is for.
+/// The result that a plan should achieve.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Aim {
-    /// All instances are placed as the policy says.
+    /// Place all instances according to the policy.
     #[default]
     Balance,
-    /// A member is emptied. Other instances stay, unless some must make room.
+    /// Drain a member. Instances on other members move only if that frees capacity for the drain.
     Empty(MemberName),
-    /// Instances return to a member. All others stay.
+    /// Move instances back to a member. No other instance moves.
     Home {
-        /// The member.
         member: MemberName,
-        /// The instances; those that do not exist any more do not matter.
+        /// Instances that no longer exist are ignored.
         instances: BTreeSet<InstanceId>,
     },
-    /// One instance is placed as the policy says. All others stay.
+    /// Place one instance according to the policy. No other instance moves.
     Place(InstanceId),
 }
 
-/// A plan with the snapshot and the policy that it was made from, by which it can be checked.
+/// A plan together with the snapshot and policy that the checker needs to verify it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Aimed {
-    /// The snapshot.
     pub snapshot: Snapshot,
-    /// The policy.
     pub policy: Policy,
-    /// The plan.
     pub plan: Plan,
 }
 
 impl Aim {
-    /// Plans.
+    /// Computes a plan for this goal.
     ///
     /// # Errors
-    /// The snapshot is inconsistent.
+    /// Fails if the snapshot is inconsistent.
     pub fn plan(&self, snapshot: &Snapshot, policy: &Policy) -> Result<Aimed, SnapshotError> {
         match self {
             Self::Balance => planned(snapshot.clone(), policy.clone()),
@@ -56,14 +53,14 @@ impl Aim {
                 if left(&alone.plan, member) == 0 {
                     return Ok(alone);
                 }
-                // The others are moved to make room, and not for balance.
+                // Let other instances move to free capacity, but not to improve the balance.
                 policy.tolerance_percent = MAX_PERCENT;
                 let together = planned(snapshot.clone(), policy)?;
                 Ok(if left(&together.plan, member) < left(&alone.plan, member) { together } else { alone })
             }
             Self::Home { member, instances } => {
                 let mut snapshot = only(snapshot, |i| instances.contains(&i.workload.id));
-                // A role that only the member has, and that the instances require.
+                // Give the member a unique role and make the instances require it.
                 let role = format!("home of {member}");
                 for m in snapshot.members.iter_mut().filter(|m| m.name == *member) {
                     m.roles.insert(role.clone());
@@ -84,7 +81,7 @@ fn planned(snapshot: Snapshot, policy: Policy) -> Result<Aimed, SnapshotError> {
     Ok(Aimed { snapshot, policy, plan })
 }
 
-/// The snapshot with all other instances tied to their members.
+/// Returns a copy of the snapshot in which every instance that does not take part is pinned.
 fn only(snapshot: &Snapshot, takes_part: impl Fn(&stead_placement::snapshot::Instance) -> bool) -> Snapshot {
     let mut snapshot = snapshot.clone();
     for i in &mut snapshot.instances {
@@ -93,7 +90,7 @@ fn only(snapshot: &Snapshot, takes_part: impl Fn(&stead_placement::snapshot::Ins
     snapshot
 }
 
-/// How many instances the plan leaves on a member that they should leave.
+/// Counts the instances that the plan fails to move off `member`.
 fn left(plan: &Plan, member: &MemberName) -> usize {
     let stays = |v: &Violation| matches!(v, Violation::Misplaced { member: on, .. } if on == member);
     plan.report.refusals.iter().filter(|r| stays(&r.violation)).count()
@@ -104,7 +101,7 @@ mod tests {
     use super::*;
     use stead_placement::check;
 
-    /// Members of 8 GiB, and instances of so many GiB on them.
+    /// Builds a snapshot of 8 GiB members. Each instance is given as (name, member, GiB).
     fn cluster(members: &[&str], instances: &[(&str, &str, u64)]) -> Snapshot {
         let member = |name: &&str| {
             serde_json::json!({ "name": name, "architectures": ["x86_64"], "state": "online", "schedulable": "all",
@@ -129,10 +126,10 @@ mod tests {
     #[test]
     fn only_who_must_is_moved_to_empty_a_member() {
         let empty = Aim::Empty("a".into());
-        // c is more loaded than b, which is nobody's business now.
+        // c is more loaded than b, but a drain does not rebalance.
         let uneven = cluster(&["a", "b", "c"], &[("x", "a", 1), ("y", "c", 2), ("z", "c", 2)]);
         assert_eq!(moves(&empty, &uneven), ["x a>b"]);
-        // 4 GiB fit only where 2 GiB leave.
+        // The 4 GiB instance fits only after a 2 GiB instance has moved.
         let tight = cluster(&["a", "b", "c"], &[("x", "a", 4), ("y", "b", 3), ("v", "b", 2), ("z", "c", 5)]);
         let moved = moves(&empty, &tight);
         assert!(moved.len() == 2 && moved[1].starts_with("x a>"), "{moved:?}");

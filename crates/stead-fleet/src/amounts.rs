@@ -1,11 +1,10 @@
-//! Amounts as engines write them in `limits.*` and `size`.
+//! Parses the values of `limits.*` and `size` settings.
 //!
-//! Owns the syntax (Incus' and LXD's documentation of instance options, "Units"). Does not own what they are taken to mean.
+//! The syntax follows the "Units" section of the Incus and LXD documentation on instance options.
 
-/// Bytes in a MiB.
 const MIB: u64 = 1 << 20;
 
-/// The suffixes, with what they stand for. Engines take `MB` as 10^6 and `MiB` as 2^20.
+/// Unit suffixes and their sizes in bytes. The engines read `MB` as 10^6 and `MiB` as 2^20.
 const SUFFIXES: [(&str, u64); 18] = [
     ("KiB", 1 << 10),
     ("MiB", 1 << 20),
@@ -27,7 +26,7 @@ const SUFFIXES: [(&str, u64); 18] = [
     ("", 1),
 ];
 
-/// Bytes of `2GiB`, `512MB`, `1073741824`; none when it is no such amount.
+/// Parses a size such as `2GiB`, `512MB` or `1073741824` into bytes.
 pub fn bytes(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
@@ -37,12 +36,12 @@ pub fn bytes(text: &str) -> Option<u64> {
     number.checked_mul(unit)
 }
 
-/// MiB of an amount, rounded up: what is promised is not made smaller.
+/// Parses a size into MiB, rounding up so that a limit is never underestimated.
 pub fn mib(text: &str) -> Option<u64> {
     bytes(text).map(|b| b.div_ceil(MIB))
 }
 
-/// MiB of `limits.memory`, which may be a share of the member's memory (`50%`).
+/// Parses `limits.memory` into MiB. The value may be a percentage of the member's memory (`50%`).
 pub fn memory_mib(text: &str, member_mib: u64) -> Option<u64> {
     match percent(text) {
         Some(share) => {
@@ -56,7 +55,7 @@ fn percent(text: &str) -> Option<u64> {
     text.trim().strip_suffix('%')?.trim().parse().ok()
 }
 
-/// Thousandths of a processor thread of `limits.cpu`: a number of threads (`4`) or a set of them (`0-3,7`).
+/// Parses `limits.cpu` into millicores. The value is a CPU count (`4`) or a CPU set (`0-3,7`).
 pub fn cpu_milli(text: &str) -> Option<u64> {
     let text = text.trim();
     if let Ok(count) = text.parse::<u64>() {
@@ -76,8 +75,8 @@ pub fn cpu_milli(text: &str) -> Option<u64> {
     threads.checked_mul(1000)
 }
 
-/// Thousandths of a processor thread that `limits.cpu.allowance` grants: a time in each period (`25ms/100ms`), or a share
-/// (`50%`) of the instance's `threads_milli`; of one thread without these.
+/// Parses `limits.cpu.allowance` into millicores. The value is a quota per period (`25ms/100ms`) or a percentage
+/// (`50%`) of `threads_milli`, which defaults to one CPU.
 pub fn allowance_milli(text: &str, threads_milli: Option<u64>) -> Option<u64> {
     if let Some(share) = percent(text) {
         return threads_milli.unwrap_or(1000).checked_mul(share)?.checked_div(100);

@@ -1,14 +1,14 @@
-//! Copies of a cluster's database and of its members' keys, on this host, before something that may harm them.
+//! Backs up a cluster's database and its members' keys to this host.
 //!
 //! ```text
-//! FOLDER/manifest.json     what is here, and how far each member's copy of the database had come
-//!        MEMBER.tar.gz     its `database`, `cluster.*` and `server.*`, as in the directory of its engine
-//!        global.sql        the database as text; missing if the cluster had no majority
+//! DIR/manifest.json     the list of files, and the last raft entry in each member's database
+//!    MEMBER.tar.gz     `database`, `cluster.*` and `server.*` from the engine's state directory
+//!    global.sql        an SQL dump; missing if the cluster had no quorum
 //! ```
-//! All of it is for its owner only: it holds the keys of the cluster. A folder with its name is whole: it had another
-//! one until all copies were read again.
+//! A backup contains the cluster's private keys, so only its owner can read it. It is written under a temporary name
+//! and renamed after every archive has been verified.
 //!
-//! Owns these files. Does not own instances, which are in the members' pools.
+//! Instances and volumes are not backed up.
 
 use crate::{
     daemon::{self, Daemon},
@@ -32,32 +32,31 @@ use stead_model::{Failure, FailureKind};
 use stead_os::{PathContext, PathError};
 use stead_placement::snapshot::MemberName;
 
-/// Packs what a member needs to be itself again, in the directory given as the first argument.
+/// Archives a member's database and keys. The first argument is the engine's state directory.
 const PACK: &str = r#"cd "$1" && set -- database && for file in cluster.* server.*; do
 [ -f "$file" ] && set -- "$@" "$file"; done; exec tar -cz "$@""#;
 
-/// How often a member is copied again because its daemon wrote meanwhile.
+/// Maximum number of attempts to archive a member whose daemon keeps writing to its database.
 const TRIES: u32 = 5;
-/// The extension of a backup while it is written. Folders with it are removed, beside whatever the user keeps there.
+/// Extension of an incomplete backup. It must be unusual, because stale directories with this extension are deleted.
 const PART: &str = "stead-backup-part";
-/// After this long nobody writes a backup any more that is not whole.
+/// Age after which an incomplete backup is considered abandoned.
 const ABANDONED: Duration = Duration::from_secs(3600);
 
-/// Larger segments there are not: they have 8 MiB, or one transaction.
+/// Size limit for a raft segment. A real segment holds 8 MiB, or a single larger transaction.
 const MOST_SEGMENT: u64 = 1 << 30;
 
-/// The database as text, from any member.
+/// File name of the SQL dump.
 const DUMP: &str = "global.sql";
 
-/// What a backup has.
+/// Describes the contents of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// When it was made.
+    /// Time at which the backup was created.
     pub at: Timestamp,
     /// `Incus` or `LXD`.
     pub engine: String,
-    /// The members.
     pub members: BTreeMap<MemberName, Kept>,
 }
 
@@ -65,67 +64,54 @@ impl Stored for Manifest {
     const FORMAT: Format = Format::new("backup manifest");
 }
 
-/// The copy of a member.
+/// The archive of one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Kept {
-    /// Its file.
+    /// File name within the backup directory.
     pub file: String,
-    /// The file's size.
     pub bytes: u64,
-    /// The last entry of its database; none for a member without one.
+    /// The last raft entry, or `None` if the member does not hold the database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<Position>,
 }
 
-/// Why there is no backup. Nothing is left of it then.
+/// A failed backup. Its partial files have been removed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The folder exists.
-    #[error("{} exists already", .0.display())]
+    #[error("{} already exists", .0.display())]
     Exists(PathBuf),
-    /// Nothing is known of a member's daemon.
-    #[error("{member} cannot be backed up: {why}")]
+    #[error("cannot back up {member}: {why}")]
     Member {
-        /// The member.
         member: MemberName,
-        /// Why.
         why: String,
     },
-    /// There is no room on this host.
-    #[error("the databases may need {needed_mib} MiB in {}, where {free_mib} MiB are free", folder.display())]
+    #[error("not enough disk space in {}: the backup needs up to {needed_mib} MiB, but only {free_mib} MiB are free", folder.display())]
     Room {
-        /// What all databases have.
+        /// Total size of all members' databases.
         needed_mib: u64,
-        /// What is free.
         free_mib: u64,
-        /// Where.
         folder: PathBuf,
     },
-    /// A copy of a member is not whole, also when it is made again.
-    #[error("the copy of {member} is not whole")]
+    /// A member's archive was still invalid after the last attempt.
+    #[error("the backup archive of {member} is incomplete")]
     Torn {
-        /// The member.
         member: MemberName,
-        /// Why.
         #[source]
         source: CopyError,
     },
-    /// A file of this host cannot be read or written.
     #[error(transparent)]
     File(#[from] PathError),
 }
 
-/// What is wrong with a copy.
+/// The reason why a member's archive is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// It is no archive, or one that was cut off.
-    #[error("it cannot be read")]
+    /// The file is truncated or is not a tar.gz archive.
+    #[error("cannot read the archive")]
     Archive(#[from] io::Error),
-    /// The database in it.
     #[error(transparent)]
     Database(#[from] Flaw),
-    /// A part of it.
     #[error("{0} is missing")]
     Missing(&'static str),
 }
@@ -139,16 +125,13 @@ impl Failure for BackupError {
     }
     fn hint(&self) -> Option<String> {
         match self {
-            Self::Room { .. } => Some("name another folder with --to".into()),
+            Self::Room { .. } => Some("choose another directory with --to".into()),
             _ => None,
         }
     }
 }
 
-/// Backs up members into a new folder. With `text`, also writes the database as text, which needs a majority.
-///
-/// # Errors
-/// [`BackupError`].
+/// Backs up `members` into a new directory. If `with_dump` is set, also writes an SQL dump, which requires a quorum.
 pub async fn back_up(
     shell: &dyn Shell,
     members: &[MemberName],
@@ -168,7 +151,7 @@ pub async fn back_up(
     part.push(format!(".{PART}"));
     let part = Part::new(part.into())?;
     let needed_mib = found.values().map(|daemon| daemon.database_kib).sum::<u64>() / 1024;
-    let space = rustix::fs::statvfs(&part.0).at("look at", &part.0)?;
+    let space = rustix::fs::statvfs(&part.0).at("check free space in", &part.0)?;
     let free_mib = space.f_bavail.saturating_mul(space.f_frsize) >> 20;
     if needed_mib >= free_mib {
         return Err(BackupError::Room { needed_mib, free_mib, folder: folder.to_owned() });
@@ -190,7 +173,7 @@ pub async fn back_up(
     Ok(manifest)
 }
 
-/// Removes what killed runs have left beside a backup: half copies, with keys in them.
+/// Removes abandoned partial backups next to `dir`. They contain private keys.
 fn sweep(folder: &Path) {
     let beside = folder.parent().and_then(|parent| fs::read_dir(parent).ok());
     for left in beside.into_iter().flatten().flatten().map(|entry| entry.path()) {
@@ -201,10 +184,10 @@ fn sweep(folder: &Path) {
     }
 }
 
-/// Writes the database as text, as this command prints it on a member, into the folder of a backup.
+/// Runs the `dump` command on a member and saves its output as the backup's SQL dump.
 ///
 /// # Errors
-/// [`BackupError`]: the cluster has no majority, or the file cannot be written.
+/// Fails if the cluster has no quorum or the file cannot be written.
 pub async fn write_text(
     shell: &dyn Shell,
     member: &MemberName,
@@ -215,16 +198,16 @@ pub async fn write_text(
     let ran = shell.save(&member.0, dump, private(&path)?).await;
     let failed = |why| BackupError::Member { member: member.clone(), why };
     let ran = ran.map_err(failed)?;
-    // It is one transaction.
+    // The dump is a single transaction, so a complete one ends with COMMIT.
     let is_whole = stead_files::tail(&path, 99).trim_end().ends_with("COMMIT;");
     if ran.code != 0 || !is_whole {
-        return Err(failed(format!("its database does not answer: {}", ran.stderr.trim())));
+        return Err(failed(format!("the database dump failed: {}", ran.stderr.trim())));
     }
     File::open(&path).and_then(|file| file.sync_all()).at("write", &path)?;
     Ok(())
 }
 
-/// Copies a member, and reads the copy.
+/// Downloads a member's archive and verifies it.
 async fn copy(
     shell: &dyn Shell,
     member: &MemberName,
@@ -243,7 +226,7 @@ async fn copy(
         let read = read.unwrap_or_else(|e| Err(io::Error::other(e).into()));
         tries += 1;
         match read {
-            // tar ends with 1 when a file was written, renamed or removed while it read it.
+            // tar exits with 1 if a file was modified, renamed or removed while it was being read.
             Ok(position) if ran.code == 0 || (ran.code == 1 && tries > TRIES) => {
                 let written = File::open(&path).and_then(|file| file.sync_all().and(file.metadata()));
                 return Ok(Kept { file, bytes: written.at("write", &path)?.len(), position });
@@ -260,10 +243,7 @@ async fn copy(
     }
 }
 
-/// Reads a copy to its end; the last entry of the database in it. Blocks.
-///
-/// # Errors
-/// It is not whole.
+/// Verifies an archive and returns the last raft entry of the database in it. Does blocking I/O.
 pub fn end_of(copy: &Path) -> Result<Option<Position>, CopyError> {
     let packed = flate2::read::GzDecoder::new(BufReader::new(File::open(copy)?));
     let mut archive = tar::Archive::new(packed);
@@ -280,7 +260,7 @@ pub fn end_of(copy: &Path) -> Result<Option<Position>, CopyError> {
         }
         log.add(&name, &content)?;
     }
-    // The checksum is at the end.
+    // Read to the end so that the gzip checksum is verified.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     match has_local {
         true => Ok(log.end()?),
@@ -288,8 +268,8 @@ pub fn end_of(copy: &Path) -> Result<Option<Position>, CopyError> {
     }
 }
 
-/// Reconstructs the cluster's database from a member's copy. Returns `None` if the copy cannot be read, is larger than
-/// [`replay::MAX_BYTES`], or has an unknown format. Blocks.
+/// Reconstructs the cluster's database from a member's archive. Returns `None` if the archive is unreadable, is larger
+/// than [`replay::MAX_BYTES`], or has an unknown format. Does blocking I/O.
 pub fn database_of(copy: &Path) -> Option<Database> {
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(BufReader::new(File::open(copy).ok()?)));
     let (mut files, mut remaining) = (BTreeMap::new(), replay::MAX_BYTES as u64);
@@ -305,32 +285,32 @@ pub fn database_of(copy: &Path) -> Option<Database> {
     replay::replay(&files)
 }
 
-/// A new file for its owner only, in place of an earlier try.
+/// Creates or truncates a file with mode 0600.
 fn private(path: &Path) -> Result<File, PathError> {
-    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path).at("make", path)
+    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path).at("create", path)
 }
 
-/// A new folder under another name until it is whole; removed if it never becomes so.
+/// A backup directory under its temporary name. It is deleted on drop unless it has been committed.
 struct Part(PathBuf);
 
 impl Part {
     fn new(path: PathBuf) -> Result<Self, PathError> {
         let parent = path.parent().unwrap_or(Path::new("/"));
-        stead_files::private_dir(parent).at("make directory", parent)?;
-        // Not one that is there.
-        fs::DirBuilder::new().mode(0o700).create(&path).at("make directory", &path)?;
+        stead_files::private_dir(parent).at("create directory", parent)?;
+        // Fails if the directory already exists.
+        fs::DirBuilder::new().mode(0o700).create(&path).at("create directory", &path)?;
         Ok(Self(path))
     }
     fn becomes(self, folder: &Path) -> Result<(), PathError> {
         stead_files::sync_dir(&self.0).at("write", &self.0)?;
-        fs::rename(&self.0, folder).at("make", folder)?;
+        fs::rename(&self.0, folder).at("create", folder)?;
         stead_files::sync_dir(folder.parent().unwrap_or(Path::new("/"))).at("write", folder)
     }
 }
 
 impl Drop for Part {
     fn drop(&mut self) {
-        // After `becomes` there is none.
+        // After `commit`, the path no longer exists.
         let _ = fs::remove_dir_all(&self.0);
     }
 }

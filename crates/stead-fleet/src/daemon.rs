@@ -1,7 +1,7 @@
-//! The engine's daemon on the host of a member, for work that the API cannot do: while the cluster has no majority,
-//! or waits for members with an older version.
+//! Detects how the engine's daemon runs on a member's host, and builds the commands that control it.
 //!
-//! Owns what a host says of its daemon, and the commands as they are typed there. Does not own when they are run.
+//! These commands are needed when the API is unavailable: after the loss of quorum, or while the cluster waits for
+//! members with an older version. Callers decide when to run them.
 
 use crate::shell::Shell;
 use futures_util::future::join_all;
@@ -10,53 +10,51 @@ use stead_incus::Dialect;
 use stead_model::EngineFacts;
 use stead_placement::snapshot::MemberName;
 
-/// Prints the first of the directories given as arguments that has an engine's database, the size of the database in
-/// KiB, and the name of the host's first process.
+/// Prints three lines: the first argument that is an engine's state directory, the size of its database in KiB, and the
+/// name of PID 1.
 const QUESTION: &str = r#"for d; do [ -d "$d/database/global" ] && break; done
 [ -d "$d/database/global" ] || { echo "no engine has a database here" >&2; exit 1; }
 echo "$d"; du -sk "$d/database" | cut -f1
 if [ "$(readlink /proc/1/exe)" = "/init (deleted)" ]; then echo stead-node; else cat /proc/1/comm; fi"#;
 
-/// Sends a signal to the process of this name that listens on the engine's socket. Programs of the same name work for
-/// single instances, and go on.
+/// Signals the process with the given name that listens on the engine's socket. Per-instance helper processes have the
+/// same name and must not be signalled.
 const SIGNAL: &str =
     r#"kill -"$2" $(ss -xlpH | sed -n "s|.*/unix\.socket .*((\"$1\",pid=\([0-9]*\),.*|\1|p")"#;
 
-/// Hosts that are there answer within seconds; ssh gives the others up after minutes.
+/// A reachable host responds within seconds, but ssh takes minutes to give up on an unreachable one.
 const ANSWER: Duration = Duration::from_secs(15);
 
-/// What is appended to an engine's directory in the table of engines.
+/// The suffix that turns a state directory into the socket path in the engine table.
 const SOCKET: &str = "/unix.socket";
 
-/// What starts and stops the daemon.
+/// The service manager that starts and stops the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Keeper {
     Systemd,
     Snap,
-    /// `stead-node`, which starts a service again that has ended.
+    /// `stead-node`, which restarts any service that exits.
     Node,
 }
 
-/// The daemon of a host.
+/// The engine's daemon on one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Daemon {
-    /// Which engine.
     pub dialect: Dialect,
-    /// Where it keeps its state.
+    /// The engine's state directory.
     pub directory: String,
-    /// Size of its database.
     pub database_kib: u64,
     keeper: Keeper,
 }
 
-/// What is known of the daemons of members, or why nothing is.
+/// Each member's daemon, or the reason why it could not be detected.
 pub type Daemons = BTreeMap<MemberName, Result<Daemon, String>>;
 
-/// Asks the hosts of members for their daemons, all at the same time.
+/// Detects the daemons of `members` in parallel.
 pub async fn daemons(shell: &dyn Shell, members: impl IntoIterator<Item = &MemberName>) -> Daemons {
     let asked = members.into_iter().map(|member| async move {
         let found = tokio::time::timeout(ANSWER, Daemon::on(shell, member)).await;
-        (member.clone(), found.unwrap_or_else(|_| Err("its host does not answer".to_owned())))
+        (member.clone(), found.unwrap_or_else(|_| Err("its host is not responding".to_owned())))
     });
     join_all(asked).await.into_iter().collect()
 }
@@ -65,7 +63,7 @@ impl Daemon {
     async fn on(shell: &dyn Shell, member: &MemberName) -> Result<Self, String> {
         if !shell.reaches(&member.0) {
             return Err(
-                "there is no way to run programs on it: give one, as --shell 'ssh root@{member}'".to_owned()
+                "no shell access to the member; pass --shell, for example --shell 'ssh root@{member}'".to_owned()
             );
         }
         let directories =
@@ -75,12 +73,12 @@ impl Daemon {
         let ran = shell.run(&member.0, &argv).await?;
         match ran.code {
             0 => Self::of(&ran.stdout),
-            code if ran.stderr.trim().is_empty() => Err(format!("a program on it ended with {code}")),
+            code if ran.stderr.trim().is_empty() => Err(format!("the command to detect its daemon exited with status {code}")),
             _ => Err(ran.stderr.trim().to_owned()),
         }
     }
 
-    /// From the answer to [`QUESTION`].
+    /// Parses the output of [`DETECT_SCRIPT`].
     pub(crate) fn of(answer: &str) -> Result<Self, String> {
         let mut lines = answer.lines().map(str::trim);
         let mut next = || lines.next().unwrap_or_default();
@@ -89,26 +87,26 @@ impl Daemon {
             dialect.facts().sockets.iter().any(|socket| socket.strip_suffix(SOCKET) == Some(directory))
         };
         let dialect = [Dialect::Incus, Dialect::Lxd].into_iter().find(keeps);
-        let dialect = dialect.ok_or_else(|| format!("its answer is not understood: {answer:?}"))?;
+        let dialect = dialect.ok_or_else(|| format!("unexpected output from the daemon detection script: {answer:?}"))?;
         let keeper = match first {
             _ if directory.starts_with("/var/snap/") => Keeper::Snap,
             "systemd" => Keeper::Systemd,
             "stead-node" => Keeper::Node,
             other => {
-                return Err(format!("its first process is {other}, and only systemd's commands are known"));
+                return Err(format!("its init system is {other}, but only systemd is supported"));
             }
         };
         Ok(Self { dialect, directory: directory.to_owned(), database_kib: kib.parse().unwrap_or(0), keeper })
     }
 
-    /// One of a host with systemd.
+    /// Returns a daemon managed by systemd.
     #[cfg(test)]
     pub(crate) fn example(dialect: Dialect) -> Self {
         let directory = dialect.facts().directory.to_owned();
         Self { dialect, directory, database_kib: 1, keeper: Keeper::Systemd }
     }
 
-    /// The systemd service and its socket.
+    /// Returns the names of the systemd service and socket units.
     fn units(&self) -> [&'static str; 2] {
         match self.dialect {
             Dialect::Incus => ["incus.service", "incus.socket"],
@@ -120,16 +118,17 @@ impl Daemon {
         words(&["sh", "-c", SIGNAL, "sh", self.dialect.facts().daemon, signal])
     }
 
-    /// Whether [`Self::stop`] also shuts down the member's instances. The snap's stop script always does.
+    /// Returns whether [`Self::stop`] also shuts down the member's instances. The snap's stop script always does.
     pub fn stop_shuts_down_instances(&self) -> bool {
         self.keeper == Keeper::Snap
     }
 
-    /// Stops the daemon. A Stead node would restart it, so there it is only suspended.
+    /// Returns the command that stops the daemon. A Stead node would restart a daemon that exits, so there it is
+    /// suspended instead.
     ///
-    /// Packages have a unit (`incus-startup.service`, `lxd-containers.service`) that requires the socket and shuts down all
-    /// instances when it is stopped. The job mode keeps systemd from stopping that unit too. The socket is stopped first,
-    /// so that no client starts the daemon again.
+    /// Distribution packages include a unit (`incus-startup.service`, `lxd-containers.service`) that requires the
+    /// socket and shuts down all instances when it stops. The job mode prevents systemd from stopping that unit. The
+    /// socket is stopped first so that no client can activate the daemon again.
     pub fn stop(&self) -> Vec<String> {
         let [service, socket] = self.units();
         match self.keeper {
@@ -141,7 +140,7 @@ impl Daemon {
         }
     }
 
-    /// Starts it after [`Self::stop`].
+    /// Returns the command that starts the daemon after [`Self::stop`].
     pub fn start(&self) -> Vec<String> {
         match self.keeper {
             Keeper::Systemd => words(&["systemctl", "start", self.units()[1], self.units()[0]]),
@@ -150,25 +149,25 @@ impl Daemon {
         }
     }
 
-    /// Commands that restart the daemon and leave its instances running, also with the snap.
+    /// Returns commands that restart the daemon without stopping its instances, even with the snap.
     pub fn restart(&self) -> Vec<Vec<String>> {
         match self.keeper {
             Keeper::Snap => vec![words(&["systemctl", "reload", "snap.lxd.daemon"])],
-            // A daemon that waits for other members is never ready, so its start is not awaited.
+            // Do not wait for the start: a daemon that is waiting for other members never becomes ready.
             Keeper::Systemd => vec![self.stop(), [self.start(), words(&["--no-block"])].concat()],
             Keeper::Node => vec![self.signal("KILL")],
         }
     }
 
-    /// Makes this member the only one that holds the database. For a daemon that is stopped.
+    /// Returns the command that makes this member the only database member. The daemon must be stopped.
     pub fn take_database(&self) -> Vec<String> {
-        // The program asks whether the daemon answers, and would wait for one that is held.
+        // The command first checks whether the daemon responds, which would hang on a suspended daemon.
         let elsewhere = match (self.keeper, self.dialect) {
             (Keeper::Node, Dialect::Incus) => &["env", "INCUS_SOCKET=/dev/null"][..],
             (Keeper::Node, Dialect::Lxd) => &["env", "LXD_SOCKET=/dev/null"],
             _ => &[],
         };
-        // The client of Incus has an option of that name, too.
+        // The `incus` client has its own `--quiet` flag, so pass this one after `--`.
         let quietly = match self.dialect {
             Dialect::Incus => &["--", "--quiet"][..],
             Dialect::Lxd => &["--quiet"],
@@ -176,17 +175,17 @@ impl Daemon {
         words(&[elsewhere, self.admin(), &["cluster", "recover-from-quorum-loss"], quietly].concat())
     }
 
-    /// Prints the members that hold the database, as this one remembers them, in YAML.
+    /// Returns the command that prints this member's view of the raft configuration as YAML.
     pub fn show(&self) -> Vec<String> {
         words(&[self.admin(), &["cluster", "show"]].concat())
     }
 
-    /// Runs SQL on the cluster's database.
+    /// Returns the command that runs SQL on the global database.
     pub fn sql(&self, query: &str) -> Vec<String> {
         words(&[self.admin(), &["sql", "global", query]].concat())
     }
 
-    /// Has the engine run SQL on the cluster's database when it starts next, before all else.
+    /// Returns the command that queues SQL to run on the global database when the daemon next starts.
     pub fn patch(&self, query: &str) -> Vec<String> {
         words(&[
             "sh",
@@ -198,18 +197,18 @@ impl Daemon {
         ])
     }
 
-    /// Removes a member that is lost, with all that the cluster knows of it.
+    /// Returns the command that forcibly removes a lost member and all its records.
     pub fn forget(&self, member: &MemberName) -> Vec<String> {
         words(&[self.dialect.client(), "cluster", "remove", "--force", "--yes", &local(&member.0)])
     }
 
-    /// Moves an instance to another member.
+    /// Returns the command that moves an instance to another member.
     pub fn move_instance(&self, project: &str, name: &str, target: &MemberName) -> Vec<String> {
         let (project, target) = (format!("--project={project}"), format!("--target={target}"));
         words(&[self.dialect.client(), "move", &local(name), &project, &target])
     }
 
-    /// Prints the members. Fails while the cluster does not answer.
+    /// Returns the command that lists the members. It fails while the cluster is unavailable.
     pub fn members(&self) -> Vec<String> {
         words(&[self.dialect.client(), "cluster", "list", &local("")])
     }
@@ -222,7 +221,7 @@ impl Daemon {
     }
 }
 
-/// Qualifies a name with the client's remote for its own host. Root's default remote may be another cluster.
+/// Prefixes a name with the `local:` remote, because root's default remote may be another cluster.
 fn local(name: &str) -> String {
     format!("local:{name}")
 }
@@ -236,10 +235,10 @@ fn words(all: &[&str]) -> Vec<String> {
     all.iter().map(|word| (*word).to_owned()).collect()
 }
 
-/// Between the cells of a table; Incus 7 has lines of its own.
+/// Column separators in table output. Incus 7 uses box-drawing characters.
 const BARS: [char; 2] = ['|', '│'];
 
-/// The rows of a table as the engines' programs print it, without its head.
+/// Parses a table printed by the engines' command-line tools, skipping the header row.
 pub fn rows(text: &str) -> impl Iterator<Item = Vec<&str>> {
     let rows = text.lines().filter_map(|line| line.trim().strip_prefix(BARS)?.strip_suffix(BARS));
     rows.skip(1).map(|row| row.split(BARS).map(str::trim).collect())

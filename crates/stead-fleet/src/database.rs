@@ -1,9 +1,9 @@
-//! How far a member's copy of the cluster's database has come, and whether it is whole: read from the files of its log.
+//! Reads a member's raft log to find its last entry and check that no entries are missing.
 //!
-//! Both engines keep the database in a directory of
-//! [raft's](https://github.com/cowsql/raft/blob/main/docs/disk-format.rst): snapshots `snapshot-TERM-ENTRY-TIME` with
-//! a `.meta` each, closed segments `FIRST-LAST`, and open ones `open-N`, whose last entries may be half written. All
-//! numbers are little endian. A function of files: does not know where they come from.
+//! Both engines store the database in [raft's disk
+//! format](https://github.com/cowsql/raft/blob/main/docs/disk-format.rst). Snapshots are named
+//! `snapshot-TERM-ENTRY-TIME` and each has a `.meta` file. Closed segments are named `FIRST-LAST`. Open segments are
+//! named `open-N` and may end in a partly written entry. All integers are little-endian.
 
 pub mod replay;
 pub mod sqlite;
@@ -11,18 +11,17 @@ pub mod sqlite;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt};
 
-/// The only format of segments there is so far. What has another is taken by its name.
+/// The only segment format so far. A segment in any other format is trusted to contain what its name says.
 const FORMAT: u64 = 1;
-/// A batch has fewer entries: a segment has 8 MiB, and an entry at least 32 bytes.
+/// Upper bound on the entries in a batch: a segment holds 8 MiB and an entry takes at least 32 bytes.
 const MOST_ENTRIES: usize = 1 << 18;
 
-/// How far a log has come. Of two, the greater is the newer one, as in the engines' own elections.
+/// The last entry of a raft log. Positions are ordered as in a raft election: the greater one is more up to date.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Position {
-    /// The term of the last entry.
     pub term: u64,
-    /// Its number.
+    /// The raft log index.
     pub entry: u64,
 }
 
@@ -32,43 +31,37 @@ impl fmt::Display for Position {
     }
 }
 
-/// Why a copy is not whole.
+/// A defect that makes a raft log unusable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Flaw {
-    /// A part of the log is not there.
-    #[error("entries {first} to {last} are missing")]
+    #[error("raft log entries {first} to {last} are missing")]
     Gap {
-        /// The first missing entry.
         first: u64,
-        /// The last one.
         last: u64,
     },
-    /// A closed segment has fewer entries than its name says.
-    #[error("segment {0} is damaged")]
+    /// A closed segment has fewer entries than its name indicates.
+    #[error("raft segment {0} is corrupt")]
     Segment(String),
 }
 
-/// The files of a log.
+/// A summary of the files in a raft log directory.
 #[derive(Debug, Default)]
 pub struct Log {
-    /// The last entry of each closed segment, by its first.
+    /// The last entry of each closed segment, keyed by its first index.
     closed: BTreeMap<u64, Position>,
-    /// The number of whole entries in each open segment, and the term of the last, by the segment's own number.
+    /// The count of complete entries and the last term of each open segment, keyed by segment number.
     open: BTreeMap<u64, (u64, u64)>,
-    /// How many of its two files each snapshot has.
+    /// The number of files found for each snapshot. A complete snapshot has two.
     snapshots: BTreeMap<Position, u8>,
 }
 
 impl Log {
-    /// Whether the content of a file of this name counts.
+    /// Returns whether [`Self::add`] needs the file's content or only its name.
     pub fn reads(name: &str) -> bool {
         name.starts_with("open-") || segment(name).is_some()
     }
 
-    /// Adds a file of the log's directory.
-    ///
-    /// # Errors
-    /// [`Flaw::Segment`].
+    /// Adds a file from the log directory. Fails if it is a truncated closed segment.
     pub fn add(&mut self, name: &str, content: &[u8]) -> Result<(), Flaw> {
         if let Some(number) = name.strip_prefix("open-").and_then(|n| n.parse().ok()) {
             let (count, term) = entries(content, u64::MAX);
@@ -76,7 +69,7 @@ impl Log {
                 self.open.insert(number, (count, term));
             }
         } else if let Some((first, last)) = segment(name) {
-            // There may be more in it than its name says, which does not count.
+            // Entries beyond the range in the file name are ignored.
             let named = last - first + 1;
             let (count, term) = match number(content, 0) {
                 Some(FORMAT) => entries(content, named),
@@ -92,10 +85,7 @@ impl Log {
         Ok(())
     }
 
-    /// The last entry; `None`: the member has no copy of the database.
-    ///
-    /// # Errors
-    /// [`Flaw::Gap`].
+    /// Returns the last entry, or `None` if the member does not hold the database. Fails if the log has a gap.
     pub fn end(&self) -> Result<Option<Position>, Flaw> {
         let whole = self.snapshots.iter().rev().find(|(_, files)| **files == 2);
         let snapshot = whole.map_or_else(Position::default, |(at, _)| *at);
@@ -115,14 +105,14 @@ impl Log {
     }
 }
 
-/// The first and the last entry in the name of a closed segment.
+/// Parses the first and last index from the name of a closed segment.
 fn segment(name: &str) -> Option<(u64, u64)> {
     let (first, last) = name.split_once('-')?;
     let (first, last) = (first.parse().ok()?, last.parse().ok()?);
     (0 < first && first <= last && last < u64::MAX).then_some((first, last))
 }
 
-/// What a file of a snapshot is of.
+/// Parses the position from the name of a snapshot file.
 fn snapshot(name: &str) -> Option<Position> {
     let mut words = name.strip_suffix(".meta").unwrap_or(name).strip_prefix("snapshot-")?.split('-');
     let mut next = || words.next()?.parse().ok().filter(|n| *n < u64::MAX);
@@ -130,7 +120,7 @@ fn snapshot(name: &str) -> Option<Position> {
     words.next().is_none().then_some(Position { term, entry })
 }
 
-/// How many whole entries a segment has, `most` at most, and the term of the last.
+/// Returns the number of complete entries in a segment, up to `limit`, and the term of the last one.
 fn entries(segment: &[u8], most: u64) -> (u64, u64) {
     let (mut count, mut term) = (0, 0);
     let mut rest = segment.get(8..).filter(|_| number(segment, 0) == Some(FORMAT)).unwrap_or_default();
@@ -145,8 +135,10 @@ fn entries(segment: &[u8], most: u64) -> (u64, u64) {
     (count, term)
 }
 
-/// The terms of a batch's entries, and what comes after it; `None` if it is not whole. A batch is the checksum of its
-/// header, that of its data, the number of entries, and for each its term, its kind and its size; then the data.
+/// Parses one batch and returns its entries' terms and the remaining bytes, or `None` if the batch is incomplete.
+///
+/// A batch consists of a header checksum, a data checksum, the entry count, the term, type and size of each entry, and
+/// then the data.
 fn batch(bytes: &[u8]) -> Option<(Vec<u64>, &[u8])> {
     let count = usize::try_from(number(bytes, 8)?).ok().filter(|count| (1..=MOST_ENTRIES).contains(count))?;
     let data = 16 + 16 * count;
@@ -166,7 +158,7 @@ fn short(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-/// CRC-32 with the highest bit first, which begins with 0.
+/// Computes CRC-32 with the most significant bit first and an initial value of 0.
 fn checksum(bytes: &[u8]) -> u32 {
     const TABLE: [u32; 256] = {
         let mut table = [0; 256];
@@ -190,7 +182,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A segment with one batch for each term, of so many entries.
+    /// Builds a segment from (term, entry count) batches.
     fn written(batches: &[(u64, u64)]) -> Vec<u8> {
         let mut segment = FORMAT.to_le_bytes().to_vec();
         for (term, count) in batches {
@@ -229,12 +221,12 @@ mod tests {
         ];
         assert_eq!(log(&files), Ok(Some((3, 8))));
         assert_eq!(log(&files[..2]), Ok(Some((2, 6))));
-        assert_eq!(log(&files[4..]), Ok(None), "a member without a copy");
+        assert_eq!(log(&files[4..]), Ok(None), "a member without a database");
         let snapshot = |name| (name, Vec::new());
         let with_snapshot = [snapshot("snapshot-2-5-99"), snapshot("snapshot-2-5-99.meta")];
         assert_eq!(log(&[&with_snapshot[..], &files[1..3]].concat()), Ok(Some((3, 8))));
         assert_eq!(log(&with_snapshot), Ok(Some((2, 5))));
-        // It is being written.
+        // The snapshot is still being written.
         assert_eq!(log(&with_snapshot[..1]), Ok(None));
     }
 

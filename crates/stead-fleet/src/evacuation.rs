@@ -1,10 +1,9 @@
-//! A member without its work, and with it again: `evacuate` and `restore`.
+//! Evacuates a member and restores it afterwards.
 //!
-//! Instances are moved by the same campaign as in a rebalance, so placement's rules, the preflight and the journal hold; then the engine
-//! marks the member as evacuated, so that its own scheduler stays away. Whom the member is to get back is noted in the cluster
-//! ([`note`]). Each step looks before it acts: doing all of it again is how a killed run goes on.
-//!
-//! Owns the order of these, and what becomes of the instances that stay ([`Evacuation`], a value). Does not own moves.
+//! Instances are moved by an ordinary rebalance, so placement rules, preflight checks and the journal all apply. The
+//! engine then marks the member as evacuated, which keeps its scheduler from using it. The instances to bring back are
+//! stored in the cluster ([`record`]). Every step is idempotent, so an interrupted command resumes when it is run
+//! again.
 
 mod staying;
 
@@ -31,35 +30,32 @@ use stead_placement::{
 };
 use tokio::sync::watch;
 
-/// How often a member is emptied anew because instances were created on it meanwhile.
+/// Maximum number of drain rounds. Another round is needed if instances are created on the member during a drain.
 const ROUNDS: usize = 3;
-/// Pause between two looks at a member that the engine has just restored.
 const LOOK: Duration = Duration::from_millis(500);
-/// How long a member may take to be online after its restoration: two heartbeats.
+/// Time allowed for a restored member to come online, which covers two heartbeats.
 const ONLINE: Duration = Duration::from_secs(30);
 
-/// What becomes of an instance that stays on an evacuated member.
+/// What happens to an instance that remains on an evacuated member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fate {
-    /// It does not run, and stays so.
+    /// The instance is already stopped.
     Idle,
-    /// It is stopped until the member is restored, as its `cluster.evacuate` says.
+    /// The instance's `cluster.evacuate` setting requests a stop until the member is restored.
     StopsAsAsked,
-    /// It runs, and cannot start elsewhere.
+    /// The instance is running and cannot be moved.
     Stuck,
-    /// It runs, cannot be moved, and is deleted by a stop.
+    /// The instance is running and cannot be moved, and stopping it would delete it.
     Lost,
 }
 
-/// An instance that stays.
+/// An instance that remains on an evacuated member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Staying {
-    /// The instance.
     pub instance: InstanceId,
-    /// What becomes of it.
     pub fate: Fate,
-    /// Why it is not moved.
+    /// The reason why the instance is not moved.
     pub why: String,
 }
 
@@ -67,34 +63,31 @@ impl fmt::Display for Staying {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { instance, why, .. } = self;
         match self.fate {
-            Fate::Idle => write!(f, "{instance} is stopped and stays: {why}"),
+            Fate::Idle => write!(f, "{instance} is already stopped and will not be moved: {why}"),
             Fate::StopsAsAsked => {
-                write!(f, "{instance} is stopped until the member is restored: its cluster.evacuate says so")
+                write!(f, "{instance} is stopped until the member is restored, as set by its cluster.evacuate")
             }
             Fate::Lost if !why.contains("ephemeral") => {
                 write!(
                     f,
-                    "{instance} runs and cannot be moved: {why}; it is ephemeral, so a stop would delete it"
+                    "{instance} is running and cannot be moved: {why}; it is ephemeral, so stopping it would delete it"
                 )
             }
-            Fate::Stuck | Fate::Lost => write!(f, "{instance} runs and cannot be moved: {why}"),
+            Fate::Stuck | Fate::Lost => write!(f, "{instance} is running and cannot be moved: {why}"),
         }
     }
 }
 
-/// The evacuation of a member, as it would be now.
+/// The plan for evacuating a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Evacuation {
-    /// The member.
     pub member: MemberName,
-    /// The moves, in their order.
     pub moves: Vec<Move>,
-    /// Who stays on the member.
     pub staying: Vec<Staying>,
 }
 
 impl Evacuation {
-    /// Of a plan that was made to empty this member.
+    /// Derives the evacuation from a plan that drains `member`.
     pub fn of(member: &MemberName, planned: &Planned) -> Self {
         let plan = &planned.plan;
         let leaves: BTreeSet<&InstanceId> =
@@ -105,7 +98,7 @@ impl Evacuation {
             .map(|i| {
                 let about = |v: &Violation| matches!(v, Violation::Misplaced { instance, .. } if *instance == i.workload.id);
                 let refusal = plan.report.refusals.iter().find(|r| about(&r.violation));
-                let why = refusal.map_or_else(|| "no member has room for it".to_owned(), |r| r.why.clone());
+                let why = refusal.map_or_else(|| "no member has enough capacity for it".to_owned(), |r| r.why.clone());
                 Staying { instance: i.workload.id.clone(), fate: fate(i), why }
             })
             .collect();
@@ -113,18 +106,18 @@ impl Evacuation {
         Self { member: member.clone(), moves: plan.moves.clone(), staying }
     }
 
-    /// An evacuation without moves, with these instances on the member.
+    /// Returns an evacuation without moves in which the given instances remain.
     #[cfg(test)]
     pub(crate) fn example(member: &str, staying: &[(&str, Fate)]) -> Self {
         let staying = staying.iter().map(|(name, fate)| Staying {
             instance: InstanceId { project: "default".into(), name: (*name).into() },
             fate: *fate,
-            why: "it is tied to its member".into(),
+            why: "it is pinned to its member".into(),
         });
         Self { member: member.into(), moves: Vec::new(), staying: staying.collect() }
     }
 
-    /// Who must not be stopped; with `stop_stuck`, only those whose stop deletes them.
+    /// Returns the instances that block the evacuation. With `stop_unmovable`, only ephemeral instances do.
     pub fn obstacles(&self, stop_stuck: bool) -> Vec<&Staying> {
         self.staying.iter().filter(|s| s.fate == Fate::Lost || s.fate == Fate::Stuck && !stop_stuck).collect()
     }
@@ -139,83 +132,63 @@ fn fate(instance: &Instance) -> Fate {
     }
 }
 
-/// Why a member is not evacuated or restored.
 #[derive(Debug, thiserror::Error)]
 pub enum EvacuationError {
-    /// There is no such member.
-    #[error("the cluster has no member {0}")]
+    #[error("member {0} not found in the cluster")]
     NoMember(MemberName),
-    /// It does not answer.
-    #[error("{0} is offline")]
+    #[error("member {0} is offline")]
     Offline(MemberName),
-    /// Instances run there that would be lost or could not start elsewhere.
-    #[error("{member} cannot be evacuated: {}", obstacles.join("; "))]
+    /// Running instances can be neither moved nor stopped.
+    #[error("cannot evacuate {member}: {}", obstacles.join("; "))]
     Obstructed {
-        /// The member.
         member: MemberName,
-        /// Each obstacle, in words.
+        /// A description of each blocking instance.
         obstacles: Vec<String>,
-        /// Whether it helps to have them stopped.
+        /// Whether `--stop` would unblock the evacuation.
         stops: bool,
     },
-    /// The server would move what stays.
-    #[error("{member} cannot be evacuated: the server has no evacuation mode, and its own rule does not safely leave these instances in place: {}", instances.join(", "))]
+    /// The engine's evacuation would move instances that must remain.
+    #[error("cannot evacuate {member}: the server does not support evacuation modes and cannot safely leave these \
+     instances in place: {}", instances.join(", "))]
     Unruly {
-        /// The member.
         member: MemberName,
-        /// Who stays.
         instances: Vec<String>,
     },
-    /// The evacuation record of a member is from a newer release, or invalid.
+    /// A member's evacuation record is invalid or was written by a newer release.
     #[error("cannot read {} of {member}", note::KEY)]
     Record {
-        /// The member.
         member: MemberName,
-        /// The parser's error.
         #[source]
         source: FormatError,
     },
-    /// An instance could not be stopped in the way that its `cluster.evacuate` specifies.
     #[error("cannot stop {instance} as its cluster.evacuate specifies")]
     Stop {
-        /// The instance.
         instance: InstanceId,
-        /// The engine's error.
         #[source]
         source: Box<Error>,
     },
-    /// The engine's evacuation failed. It may have stopped some of the instances that stay.
-    #[error("the server cannot mark {member} as evacuated")]
+    /// The engine's evacuation failed. It may already have stopped some of the remaining instances.
+    #[error("the server failed to mark {member} as evacuated")]
     Mark {
-        /// The member.
         member: MemberName,
-        /// The engine's error.
         #[source]
         source: Box<Error>,
     },
     /// The engine's restore would stop ephemeral instances in order to move them back.
-    #[error("restoring {member} would stop and so delete these ephemeral instances: {}", instances.join(", "))]
+    #[error("restoring {member} would stop, and therefore delete, these ephemeral instances: {}", instances.join(", "))]
     RestoreDeletes {
-        /// The member.
         member: MemberName,
-        /// The names of the instances.
         instances: Vec<String>,
     },
-    /// There is no plan.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// The moves were not begun, or not ended.
     #[error(transparent)]
     Rebalance(#[from] RebalanceError),
-    /// The journal cannot be read.
     #[error(transparent)]
     Journal(#[from] JournalError),
-    /// A request failed.
     #[error("cannot {what}")]
     Ask {
-        /// What was tried.
         what: &'static str,
-        /// Why.
         #[source]
         source: Box<Error>,
     },
@@ -241,19 +214,20 @@ impl Failure for EvacuationError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Offline(member) => {
-                Some(format!("start {member} first, or repair it: `stead fleet health` shows what is wrong"))
+                Some(format!("start or repair {member} first; `stead fleet health` shows what is wrong"))
             }
             Self::Obstructed { stops: true, .. } => {
-                Some("remove the causes above, or pass --stop to stop these instances until the member is restored".into())
+                Some("fix the causes above, or pass --stop to stop these instances until the member is restored".into())
             }
             Self::Obstructed { .. } | Self::RestoreDeletes { .. } => Some(
-                "a stop deletes an ephemeral instance: wait until it ends, or keep it by setting `ephemeral: false` with `incus \
-                 config edit` or `lxc config edit`"
+                "stopping an ephemeral instance deletes it; wait until it exits, or set `ephemeral: false` \
+                 with `incus config edit` or `lxc config edit`"
                     .into(),
             ),
-            Self::Unruly { .. } => Some("set cluster.evacuate=stop on them, and run this command again".into()),
+            Self::Unruly { .. } => Some("set cluster.evacuate=stop on these instances and rerun the command".into()),
             Self::Stop { .. } | Self::Mark { .. } => Some(
-                "fix the cause and run this command again; `stead fleet restore` starts the instances that were stopped".into(),
+                "fix the cause and rerun the command, or run `stead fleet restore` to start the instances \
+                 that were stopped".into(),
             ),
             Self::Plan(source) => source.hint(),
             Self::Rebalance(source) => source.hint(),
@@ -268,21 +242,17 @@ fn asking(what: &'static str) -> impl Fn(Error) -> EvacuationError {
     move |e| EvacuationError::Ask { what, source: Box::new(e) }
 }
 
-/// How an evacuation or a restoration ended.
+/// The result of an evacuation or a restore.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Report {
-    /// Each move and how it ended.
     pub summary: Summary,
-    /// Who has stayed where it was, and why.
+    /// The instances that were not moved, each with an explanation.
     pub staying: Vec<(InstanceId, String)>,
-    /// Whether the member is evacuated, or restored with all of its instances.
+    /// Whether the member is now evacuated, or restored with all its instances.
     pub is_done: bool,
 }
 
-/// The evacuation of a member, as it would be now.
-///
-/// # Errors
-/// The member does not exist or does not answer; there is no plan.
+/// Plans the evacuation of `member` without changing anything.
 pub async fn planned(
     request: Request<'_>,
     member: &MemberName,
@@ -295,18 +265,17 @@ pub async fn planned(
         return Err(EvacuationError::Offline(member.clone()));
     }
     rebalance::check_records(client).await?;
-    let server = client.server_info().await.map_err(asking("ask the server for its cluster"))?;
+    let server = client.server_info().await.map_err(asking("get the server's information"))?;
     let learned = Journal::peek(journals, &server.environment.certificate_fingerprint)?.learned(now_s(clock));
     let sight = Sight { asking: Asking { memory: Some(journals), tell: waits }, shell, learned: &learned };
     let planned = plan::of_cluster(client, policy, &Aim::Empty(member.clone()), sight).await?;
     Ok(Evacuation::of(member, &planned))
 }
 
-/// Moves everything off a member and marks it as evacuated. `stop_stuck`: what runs and cannot start elsewhere is stopped until the
-/// member is restored. Of the request, the aim is replaced.
+/// Moves all instances off a member and marks it as evacuated. The goal in `request` is ignored.
 ///
-/// # Errors
-/// [`EvacuationError`]; nothing was stopped in vain. A move that fails is no error: the report says so.
+/// With `stop_unmovable`, running instances that cannot be moved are stopped until the member is restored. Blocking
+/// instances are detected before anything is stopped. Failed moves are listed in the report and are not errors.
 pub async fn evacuate(
     request: Request<'_>,
     member: &MemberName,
@@ -324,7 +293,7 @@ pub async fn evacuate(
         Box::pin(may_begin(client, &evacuation, stop_stuck)).await?;
         let here: BTreeSet<InstanceId> =
             evacuation.moves.iter().filter(|m| m.from == *member).map(|m| m.instance.clone()).collect();
-        let members = client.members().await.map_err(asking("ask for the cluster's members"))?;
+        let members = client.members().await.map_err(asking("list the cluster's members"))?;
         members.iter().try_for_each(check_note)?;
         change(client, member, |now| note::evacuating(now, &here, &members)).await?;
         let moved =
@@ -338,7 +307,7 @@ pub async fn evacuate(
         if !failed.is_empty() && !stop_stuck {
             return Ok(report);
         }
-        // Instances may have been created there by name meanwhile.
+        // Plan again, because instances may have been created on the member with an explicit target.
         evacuation = Box::pin(planned(request, member, clock, &waits)).await?;
         if !failed.is_empty() {
             Box::pin(keep_failed(request, &mut evacuation, &failed)).await?;
@@ -363,26 +332,26 @@ pub async fn evacuate(
     Ok(report)
 }
 
-/// Turns the moves that have failed into instances that stay. An instance is left out if the engine would have to interrupt
-/// an operation on it or a slow shutdown.
+/// Reclassifies instances whose moves failed as remaining on the member. Skips an instance if stopping it would
+/// interrupt a running operation or a slow shutdown.
 async fn keep_failed(
     request: Request<'_>,
     evacuation: &mut Evacuation,
     failed: &[(Move, Outcome)],
 ) -> Result<(), EvacuationError> {
     let client = request.client;
-    let server = client.server_info().await.map_err(asking("ask the server for its cluster"))?;
+    let server = client.server_info().await.map_err(asking("get the server's information"))?;
     let past = Journal::peek(request.journals, &server.environment.certificate_fingerprint)?;
     for (Move { instance, .. }, outcome) in failed {
         let Outcome::Failed(why) = outcome else { continue };
         let InstanceId { project, name } = instance;
         if !evacuation.moves.iter().any(|m| m.instance == *instance)
             || past.owed.iter().any(|debt| debt.instance == *instance)
-            || is_busy(client, project, name).await.map_err(asking("ask for the running operations"))?
+            || is_busy(client, project, name).await.map_err(asking("list the running operations"))?
         {
             continue;
         }
-        let now = client.instance(project, name).await.map_err(asking("ask for an instance"))?.value;
+        let now = client.instance(project, name).await.map_err(asking("get an instance"))?.value;
         let fate = match (crate::power::may_run(&now), now.ephemeral) {
             (false, _) => Fate::Idle,
             (true, true) => Fate::Lost,
@@ -394,7 +363,8 @@ async fn keep_failed(
     Ok(())
 }
 
-/// Fails if something would be stopped that must not be. Returns the last step, unless the member is evacuated already.
+/// Fails if an instance blocks the evacuation. Otherwise returns the final shutdown step, or `None` if the member is
+/// already evacuated.
 async fn may_begin(
     client: &Client,
     evacuation: &Evacuation,
@@ -415,10 +385,9 @@ async fn may_begin(
     Shutdown::plan(client, evacuation).await.map(Some)
 }
 
-/// Has the engine restore a member, and brings home what its evacuation moved away.
+/// Restores a member and moves back the instances that its evacuation moved away.
 ///
-/// # Errors
-/// [`EvacuationError`]. An instance that cannot start or return is no error: the report says so, and the next restoration tries again.
+/// Instances that cannot start or return are listed in the report and are not errors. The next restore retries them.
 pub async fn restore(
     request: Request<'_>,
     member: &MemberName,
@@ -442,7 +411,7 @@ pub async fn restore(
     let aim = Aim::Home { member: member.clone(), instances: instances.clone() };
     let mut moved =
         Box::pin(rebalance::rebalance(Request { aim: &aim, ..request }, clock, stop, tell)).await?;
-    let now = client.instances().await.map_err(asking("ask for the cluster's instances"))?;
+    let now = client.instances().await.map_err(asking("list the cluster's instances"))?;
     let away: BTreeSet<InstanceId> = now
         .iter()
         .filter(|i| i.location != member.0)
@@ -453,19 +422,19 @@ pub async fn restore(
     let why = |id: &InstanceId| {
         let about = |v: &Violation| matches!(v, Violation::Misplaced { instance, .. } if instance == id);
         let refusal = moved.plan.report.refusals.iter().find(|r| about(&r.violation));
-        refusal.map_or_else(|| "its move was not made".to_owned(), |r| r.why.clone())
+        refusal.map_or_else(|| "its move did not complete".to_owned(), |r| r.why.clone())
     };
     let staying = away
         .iter()
-        .map(|id| (id.clone(), format!("{id} does not return to {member}: {}", why(id))))
+        .map(|id| (id.clone(), format!("{id} was not moved back to {member}: {}", why(id))))
         .collect();
     let is_done = away.is_empty() && not_started.is_empty();
     moved.summary.owed.extend(not_started);
     Ok(Report { summary: moved.summary, staying, is_done })
 }
 
-/// Has the engine evacuate or restore a member. The server goes on with the request of a run that was killed, and refuses this one if
-/// that has come first: "Cluster member is already restored".
+/// Asks the engine to evacuate or restore a member. A request from an interrupted run may still complete first, so
+/// errors such as "Cluster member is already restored" count as success.
 async fn mark(client: &Client, member: &MemberName, action: MemberAction) -> Result<(), Error> {
     match client.set_member_state(&member.0, action).await {
         Err(e) if e.is_done_already() => Ok(()),
@@ -473,7 +442,7 @@ async fn mark(client: &Client, member: &MemberName, action: MemberAction) -> Res
     }
 }
 
-/// Waits until the cluster lists a restored member as online: nothing is moved to it before.
+/// Waits until the cluster reports a restored member as online, which it must be to receive instances.
 async fn online(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
     let deadline = tokio::time::Instant::now() + ONLINE;
     while listed(client, member).await?.status != "Online" {
@@ -489,7 +458,7 @@ async fn listed(client: &Client, member: &MemberName) -> Result<Member, Evacuati
     match client.member(&member.0).await {
         Ok(member) => check_note(&member.value).map(|()| member.value),
         Err(e) if e.is_not_found() => Err(EvacuationError::NoMember(member.clone())),
-        Err(e) => Err(asking("ask for the member")(e)),
+        Err(e) => Err(asking("get the member")(e)),
     }
 }
 
@@ -504,7 +473,7 @@ async fn change(
     changed: impl Fn(&Member) -> MemberPut,
 ) -> Result<(), EvacuationError> {
     let done = client.change_member(&member.0, changed).await;
-    done.map_err(asking("note the evacuation in the member's settings"))
+    done.map_err(asking("save the evacuation record in the member's configuration"))
 }
 
 #[cfg(test)]
@@ -512,7 +481,7 @@ mod tests {
     use super::*;
     use stead_placement::{Policy, Snapshot};
 
-    /// One instance of each kind, on a member beside an empty one.
+    /// Plans the drain of a member that has one instance of each kind, next to an empty member.
     fn planned() -> Planned {
         let member = |name| {
             serde_json::json!({ "name": name, "architectures": ["x86_64"], "state": "online", "schedulable": "all",

@@ -1,6 +1,6 @@
-//! What a cluster's API reports: asked in one go, kept in the engine's words.
+//! Collects a cluster's members, instances and resources from its API.
 //!
-//! Owns the requests. Does not own what the answers mean for placement: that is [`crate::snapshot`].
+//! The results keep the engine's own types. [`crate::observe::snapshot`] converts them for the planner.
 
 use crate::{
     contract::{Kernels, needs::Needs},
@@ -22,122 +22,110 @@ use stead_incus::{
 use stead_model::{Failure, FailureKind};
 use tokio::time::sleep;
 
-/// How many members are asked at the same time: each request is forwarded to the member, over few connections.
+/// Number of members to query in parallel. Requests are forwarded to each member over a small pool of connections.
 const AT_ONCE: usize = 8;
 
-/// After this long without an answer the user is told who does not answer.
+/// Delay before the user is notified that a request is slow.
 const SILENCE: Duration = Duration::from_millis(1500);
 
-/// How often the cluster is asked whether a silent member is offline by now: after 20 s without a heartbeat it is.
+/// Interval for checking whether an unresponsive member has been marked offline, which happens after 20 s without a
+/// heartbeat.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// How long a member may take that the cluster lists as online.
+/// Time to wait for a member that the cluster lists as online.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The same for an evacuated member, which is never listed as offline and may well be switched off.
+/// Time to wait for an evacuated member, which is never listed as offline and may be powered off.
 const REBOOT: Duration = Duration::from_secs(10);
 
-/// A member and what it reports.
+/// A member with the resources and state that it reports.
 #[derive(Debug, Clone)]
 pub struct MemberFacts {
-    /// As the cluster has it.
     pub member: Member,
-    /// None when it does not answer.
+    /// `None` if the member did not respond.
     pub resources: Option<Resources>,
-    /// None when it does not answer, or the server does not support the request.
+    /// `None` if the member did not respond or the server does not support the request.
     pub state: Option<MemberState>,
 }
 
 impl MemberFacts {
-    /// Whether it answers.
     pub fn answers(&self) -> bool {
         self.resources.is_some()
     }
 }
 
-/// A cluster.
+/// The observed state of a cluster.
 #[derive(Debug, Clone)]
 pub struct Facts {
-    /// SHA-256 of the certificate that all its members share: the identity of the cluster.
+    /// SHA-256 fingerprint of the cluster certificate, which identifies the cluster.
     pub fingerprint: String,
-    /// Whether the member that answered runs virtual machines.
+    /// Whether the member that handled the request can run virtual machines.
     pub virtual_machines: bool,
-    /// Whether running containers can be moved by copying what has changed.
+    /// Whether the engine supports refresh migration of running containers.
     pub refresh_migration: bool,
-    /// Its members.
     pub members: Vec<MemberFacts>,
-    /// What they have that instances need.
+    /// The pools, volumes and networks that instances depend on.
     pub ground: Ground,
-    /// What their kernels have, as far as the cluster has notes of it.
+    /// The members' kernel limits, from the records stored in the cluster.
     pub kernels: Kernels,
-    /// Instances of all projects, with their states.
+    /// The instances of all projects, including their state.
     pub instances: Vec<Instance>,
-    /// When they were listed.
+    /// Time at which the instances were listed.
     pub listed_at: SystemTime,
-    /// What instances use, as far as it was measured.
+    /// Measured CPU usage of the instances, where available.
     pub usage: Usage,
 }
 
 impl Facts {
-    /// The members, as the cluster has them.
     pub fn all_members(&self) -> Vec<&Member> {
         self.members.iter().map(|m| &m.member).collect()
     }
-    /// What instances need of kernels.
+    /// Returns the kernel requirements of all instances that have any.
     pub fn needs(&self) -> Vec<Needs> {
         self.instances.iter().map(|i| Needs::of(&i.expanded_config)).filter(|n| !n.is_empty()).collect()
     }
-    /// A member, as the cluster has it.
     pub fn member(&self, name: &str) -> Option<&Member> {
         self.members.iter().map(|m| &m.member).find(|m| m.server_name == name)
     }
 }
 
-/// How a cluster is asked.
+/// Options for [`gather`].
 #[derive(Clone, Copy)]
 pub struct Asking<'a> {
-    /// Where the members of clusters are remembered, so that they can be named when the cluster cannot name them. None:
-    /// nowhere.
+    /// Directory for caching the member list, which is needed to name members when the cluster has no quorum.
     pub memory: Option<&'a Path>,
-    /// Is told, in words, who is waited for.
+    /// Receives progress messages while a member or the database is slow to respond.
     pub tell: &'a dyn Fn(String),
 }
 
 impl std::fmt::Debug for Asking<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Asking").field("memory", &self.memory).finish_non_exhaustive()
+        f.debug_struct("GatherOptions").field("cache_dir", &self.memory).finish_non_exhaustive()
     }
 }
 
 impl Asking<'_> {
-    /// Remembers nothing and says nothing.
+    /// No cache and no progress messages.
     pub const QUIETLY: Self = Self { memory: None, tell: &|_| {} };
 }
 
-/// Why a cluster could not be observed.
 #[derive(Debug, thiserror::Error)]
 pub enum FactsError {
-    /// The server is not in a cluster.
-    #[error("the server at {0} is not in a cluster, so there is nowhere to move instances to")]
+    #[error("the server at {0} is not clustered, so there is nowhere to move instances to")]
     NotClustered(String),
-    /// The server does not trust us.
     #[error("the server at {0} does not trust this client")]
     Untrusted(String),
-    /// Its database has no majority.
     #[error(transparent)]
     NoQuorum(#[from] NoQuorum),
-    /// A request failed.
-    #[error("cannot ask the cluster for its {what}")]
+    #[error("cannot get the cluster's {what}")]
     Ask {
-        /// What was asked for.
         what: &'static str,
-        /// Why.
         #[source]
         source: Box<Error>,
     },
 }
 
-/// Which cluster was meant is part of the request.
+/// A server that is not clustered counts as bad input, because the user chose it.
 impl Failure for FactsError {
     fn failure_kind(&self) -> FailureKind {
         match self {
@@ -151,11 +139,11 @@ impl Failure for FactsError {
             Self::NotClustered(_) => None,
             Self::NoQuorum(source) => source.hint(),
             Self::Untrusted(_) => {
-                Some("`stead fleet trust NAME` takes a token that one of its members makes".into())
+                Some("create a token on a cluster member and pass it to `stead fleet trust NAME`".into())
             }
             Self::Ask { source, .. } if source.is_unready() => Some(
-                "in a cluster the engine answers only while more than half of the members that keep its database are up: on a \
-                 member, `incus admin cluster list-database` or `lxd cluster list-database` lists them"
+                "the API is available only while a majority of the database members is up; list them on a \
+                 member with `incus admin cluster list-database` or `lxd cluster list-database`"
                     .into(),
             ),
             Self::Ask { source, .. } => source.hint(),
@@ -167,11 +155,8 @@ fn asked(what: &'static str) -> impl Fn(Error) -> FactsError {
     move |e| FactsError::Ask { what, source: Box::new(e) }
 }
 
-/// Asks a cluster for everything a snapshot needs.
-///
-/// # Errors
-/// [`FactsError`]. A member that does not answer is not an error, as long as the others have a majority: it counts as
-/// offline.
+/// Collects everything that a snapshot needs. An unresponsive member counts as offline and is not an error as long as
+/// the cluster has a quorum.
 pub async fn gather(client: &Client, asking: Asking<'_>) -> Result<Facts, FactsError> {
     let server = client.server_info().await.map_err(asked("server information"))?;
     if server.auth != "trusted" {
@@ -195,10 +180,10 @@ pub async fn gather(client: &Client, asking: Asking<'_>) -> Result<Facts, FactsE
             members: members.iter().map(KnownMember::of).collect(),
         };
         if let Some(memory) = &memory {
-            // It only helps to name members later.
+            // Best effort: the cache is only used to name members in later errors.
             let _ = known.write(memory);
         }
-        // The database may lose its majority after it has listed the members.
+        // The cluster may lose its quorum after listing the members.
         let facts = by_majority(
             async || crate::remote::probe_members(client, &known).await,
             of_members(client, &server, members, asking),
@@ -207,12 +192,12 @@ pub async fn gather(client: &Client, asking: Asking<'_>) -> Result<Facts, FactsE
         if facts.members.iter().filter(|m| m.answers()).count() * 2 > facts.members.len() {
             return Ok(facts);
         }
-        // It may also go on answering for some seconds, with members that are all offline.
+        // After losing its quorum, a cluster keeps responding for a few seconds and lists its members as offline.
         let found = crate::remote::probe_members(client, &known).await;
         if found.is_lost() {
             return Err(NoQuorum::from(found).into());
         }
-        // A new leader takes them for offline until it has had their heartbeats.
+        // A new leader lists members as offline until it has received their heartbeats.
         if Instant::now() > until {
             return Ok(facts);
         }
@@ -221,7 +206,7 @@ pub async fn gather(client: &Client, asking: Asking<'_>) -> Result<Facts, FactsE
     }
 }
 
-/// What the members report, and the instances with what they need.
+/// Collects the members' resources, the instances and everything the instances depend on.
 async fn of_members(
     client: &Client,
     server: &Server,
@@ -240,7 +225,7 @@ async fn of_members(
         listed = &mut instances => listed,
         () = sleep(SILENCE) => {
             for silent in members.iter().filter(|m| !m.answers()) {
-                (asking.tell)(format!("{} does not answer: its instances are waited for", silent.member.server_name));
+                (asking.tell)(format!("waiting for the instance list of {}, which is not responding", silent.member.server_name));
             }
             instances.await
         }
@@ -266,7 +251,7 @@ async fn of_members(
     Ok(facts)
 }
 
-/// The members. The first request that needs the database.
+/// Lists the members. This is the first request that needs the database.
 async fn listed(client: &Client, known: &Known, asking: Asking<'_>) -> Result<Vec<Member>, FactsError> {
     let members = client.members();
     tokio::pin!(members);
@@ -282,7 +267,7 @@ async fn listed(client: &Client, known: &Known, asking: Asking<'_>) -> Result<Ve
     listed.map_err(asked("members"))
 }
 
-/// What a member reports, unless it is offline, or becomes so before it answers.
+/// Queries a member's resources and state, giving up if the member is or goes offline.
 async fn of_member(
     client: &Client,
     member: Member,
@@ -296,7 +281,8 @@ async fn of_member(
     let answered = async {
         loop {
             match report(client, &name, has_state).await {
-                // The one that was asked does not reach it: the heartbeats will show whether it is gone.
+                // The member that forwards the request cannot reach the target. Retry until heartbeats show whether it
+                // is offline.
                 Err(e) if e.is_silence() || e.code().is_some_and(|code| code >= 500) => sleep(LOOK).await,
                 done => return done,
             }
@@ -304,7 +290,7 @@ async fn of_member(
     };
     let gone = async {
         sleep(SILENCE).await;
-        (asking.tell)(format!("waiting for {name}, which does not answer"));
+        (asking.tell)(format!("waiting for {name}, which is not responding"));
         let deadline = Instant::now() + if is_evacuated(&member) { REBOOT } else { PATIENCE };
         while Instant::now() < deadline && !is_offline(client, &name).await {
             sleep(LOOK).await;
@@ -312,7 +298,7 @@ async fn of_member(
     };
     tokio::select! {
         reported = answered => {
-            let (resources, state) = reported.map_err(asked("members' resources"))?;
+            let (resources, state) = reported.map_err(asked("member resources"))?;
             Ok(MemberFacts { member, resources: Some(resources), state })
         }
         () = gone => Ok(MemberFacts { member, resources: None, state: None }),

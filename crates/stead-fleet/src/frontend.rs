@@ -1,32 +1,31 @@
-//! One address for all members of a cluster that is not Stead's: configurations for keepalived and HAProxy.
+//! Generates keepalived and HAProxy configurations that put one virtual IP address in front of all members of a
+//! cluster.
 //!
-//! keepalived gives the address to one of the hosts that run both. HAProxy passes each connection on to a member that
-//! answers, unread: clients go on checking the cluster's own certificate, and prove who they are by theirs.
-//!
-//! Owns the two texts. Does not own the hosts: nothing is installed there.
+//! keepalived assigns the address to one of the hosts that run both services. HAProxy forwards each TCP connection to a
+//! healthy member without terminating TLS, so clients still verify the cluster's certificate and authenticate with
+//! their own. This module installs nothing on the hosts.
 
 pub use ipnet::IpNet;
 
 use serde::Serialize;
 use std::fmt::Write;
 
-/// The address, and who is behind it.
+/// A virtual IP address and the members behind it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Frontend {
-    /// The shared address, with the length of its network's prefix.
+    /// The virtual IP address with its prefix length.
     pub address: IpNet,
-    /// Its port.
     pub port: u16,
-    /// The interface of the hosts that the address is put on.
+    /// The host interface that receives the address.
     pub interface: String,
-    /// Number of the address among those that keepalived shares in the same network, from 1.
+    /// The VRRP virtual router ID. It starts at 1 and must be unique on the network.
     pub router_id: u8,
-    /// Name, and `address:port`, of each member.
+    /// The name and `address:port` of each member.
     pub members: Vec<(String, String)>,
 }
 
 impl Frontend {
-    /// The number that an address has by default: its last byte, as many do it.
+    /// Returns the default router ID for an address, which by convention is its last byte.
     pub fn router_id(address: &IpNet) -> u8 {
         let last = match address.addr() {
             std::net::IpAddr::V4(ip) => ip.octets()[3],
@@ -35,7 +34,7 @@ impl Frontend {
         last.max(1)
     }
 
-    /// `keepalived.conf`, the same for all hosts.
+    /// Renders `keepalived.conf`, which is identical on all hosts.
     pub fn keepalived(&self) -> String {
         let Self { address, interface, router_id, .. } = self;
         format!(
@@ -77,7 +76,7 @@ vrrp_instance stead_{router_id} {{
         )
     }
 
-    /// `haproxy.cfg`, the same for all hosts.
+    /// Renders `haproxy.cfg`, which is identical on all hosts.
     pub fn haproxy(&self) -> String {
         let ip = match self.address.addr() {
             std::net::IpAddr::V4(ip) => ip.to_string(),
@@ -123,7 +122,8 @@ backend members
     }
 }
 
-/// One word of a configuration file. Bytes other than letters, digits and `allowed` become `_` and two hex digits.
+/// Escapes `text` as a single configuration token. Bytes other than letters, digits and `allowed` become `_` and two
+/// hex digits.
 fn word(text: &str, allowed: &str) -> String {
     let byte = |byte: u8| match byte.is_ascii_alphanumeric() || allowed.as_bytes().contains(&byte) {
         true => char::from(byte).to_string(),

@@ -1,8 +1,6 @@
-//! What members have that instances need: volumes, interfaces, projects. A member that lacks something is barred to the
-//! instance.
+//! Collects the volumes, interfaces and projects that instances depend on, and finds the members that lack them.
 //!
-//! Owns the requests, and the rule of each [`Bar`], which planning and the preflight of a move share. Does not own amounts
-//! (that is placement) or the requests of a single move (that is [`crate::preflight`]).
+//! The planner and the preflight check of a move share these constraints. Capacity is left to `stead-placement`.
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -14,19 +12,18 @@ use stead_incus::{
 };
 use stead_placement::snapshot::{Bar, MemberName, PoolName};
 
-/// Requests at the same time.
+/// Number of requests in flight.
 const AT_ONCE: usize = 8;
 
-/// The volumes of a pool.
+/// The volumes of one storage pool.
 #[derive(Debug, Clone, Default)]
 pub struct Volumes {
     all: Vec<Volume>,
-    /// (of an instance or custom, member, project, name without a snapshot's).
+    /// Lookup keys: (is an instance volume, member, project, name without the snapshot suffix).
     at: HashSet<(bool, String, String, String)>,
 }
 
 impl Volumes {
-    /// From a list of them.
     pub fn new(all: Vec<Volume>) -> Self {
         let key = |v: &Volume| {
             let of_instance = is_of_instance(v);
@@ -48,28 +45,23 @@ impl Volumes {
     }
 }
 
-/// What was found.
+/// The storage, networks and projects of a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct Ground {
-    /// Storage pools.
     pub pools: Vec<StoragePool>,
-    /// Volumes of the pools that are local to members, by pool.
+    /// The volumes of each member-local pool, by pool name.
     pub volumes: BTreeMap<String, Volumes>,
-    /// Networks of all projects.
+    /// The networks of all projects.
     pub networks: Vec<Network>,
-    /// Projects.
     pub projects: Vec<Project>,
-    /// Members without an interface that a device of some instance is attached to: (member, interface).
+    /// (member, interface) pairs where a member lacks the parent interface of some instance's NIC.
     pub without_parent: BTreeSet<(String, String)>,
     /// Decides which instances can leave their members, and which pools are shared.
     pub rules: MoveRules,
 }
 
 impl Ground {
-    /// Asks for what these instances need on these members, which must be online.
-    ///
-    /// # Errors
-    /// The cluster does not answer.
+    /// Collects the resources that `instances` need on `members`, which must be online.
     pub async fn gather(client: &Client, members: &[&str], instances: &[&Instance]) -> Result<Self, Error> {
         let (pools, projects) = (client.storage_pools().await?, client.projects().await?);
         let networks = networks_of(client, &projects).await?;
@@ -87,7 +79,7 @@ impl Ground {
                 .map(|(member, parent)| async move {
                     match client.network_state("default", parent, Some(member)).await {
                         Err(e) if e.is_not_found() => Ok(Some((member.to_owned(), parent.to_owned()))),
-                        // Not every kind of interface has a state: what cannot be asked is no obstacle.
+                        // Some interface types report no state, so other API errors do not exclude the member.
                         Ok(_) | Err(Error::Api { .. } | Error::Shape { .. }) => Ok(None),
                         Err(e) => Err(e),
                     }
@@ -100,18 +92,19 @@ impl Ground {
         Ok(Self { pools, volumes, networks, projects, without_parent, rules })
     }
 
-    /// Whether a pool is reached by every member.
+    /// Returns whether all members can access the pool.
     pub fn is_shared(&self, pool: &str) -> bool {
         self.rules.is_shared(pool)
     }
 
-    /// Whether an instance's root pool supports the engine's refresh migration (`nearLiveMigrationSupported` in Incus).
+    /// Returns whether an instance's root pool supports the engine's refresh migration (`nearLiveMigrationSupported` in
+    /// Incus).
     pub fn supports_refresh(&self, instance: &Instance) -> bool {
         let pool = instance.root_pool().and_then(|name| self.pools.iter().find(|p| p.name == name));
         pool.is_some_and(|p| self.is_shared(&p.name) || ["btrfs", "zfs"].contains(&p.driver.as_str()))
     }
 
-    /// Why a member, other than its own, may not accept an instance.
+    /// Returns the constraint that prevents moving `instance` to `member`, if there is one.
     pub fn bar(&self, instance: &Instance, member: &Member) -> Option<Bar> {
         let name = member.server_name.as_str();
         let project = project_of(instance);
@@ -135,13 +128,14 @@ impl Ground {
             .map(|parent| Bar::Parent(parent.to_owned()))
     }
 
-    /// All bars of an instance.
+    /// Returns the constraint for every member that cannot accept `instance`.
     pub fn bars(&self, instance: &Instance, members: &[&Member]) -> BTreeMap<MemberName, Bar> {
         let others = members.iter().filter(|m| m.server_name != instance.location);
         others.filter_map(|m| Some((MemberName(m.server_name.clone()), self.bar(instance, m)?))).collect()
     }
 
-    /// Volumes that carry the name of an instance on another member than the instance's, with their pools.
+    /// Finds leftover volumes: those named after an instance that is on another member. Returns (pool, volume,
+    /// instance).
     pub fn left_overs<'a>(&'a self, instances: &'a [Instance]) -> Vec<(&'a str, &'a Volume, &'a Instance)> {
         let known: HashMap<(&str, &str), &Instance> =
             instances.iter().map(|i| ((project_of(i), i.name.as_str()), i)).collect();
@@ -157,7 +151,7 @@ impl Ground {
         found
     }
 
-    /// The project that keeps the custom volumes of a project.
+    /// Returns the project that stores the custom volumes of `project`.
     fn volume_project<'a>(&self, project: &'a str) -> &'a str {
         let own = self.projects.iter().any(|p| p.name == project && p.is("features.storage.volumes"));
         if own { project } else { "default" }
@@ -170,13 +164,13 @@ async fn networks_of(client: &Client, projects: &[Project]) -> Result<Vec<Networ
     }
     let mut all = Vec::new();
     for project in projects {
-        // Projects without networks of their own list those of the default project; duplicates do no harm.
+        // Projects without their own networks list those of the default project. The duplicates are harmless.
         all.extend(client.networks(&project.name).await?);
     }
     Ok(all)
 }
 
-/// The project of an instance.
+/// Returns an instance's project, which old servers omit for the default project.
 pub fn project_of(instance: &Instance) -> &str {
     project_or_default(&instance.project)
 }
@@ -185,18 +179,18 @@ fn is_of_instance(volume: &Volume) -> bool {
     matches!(volume.kind.as_str(), "container" | "virtual-machine")
 }
 
-/// Old servers leave the project of a volume out.
+/// Old servers omit the project of a volume.
 fn project_or_default(project: &str) -> &str {
     if project.is_empty() { "default" } else { project }
 }
 
-/// The name of a volume without that of its snapshot.
+/// Strips the snapshot suffix from a volume name.
 fn base(name: &str) -> &str {
     name.split('/').next().unwrap_or(name)
 }
 
-/// Disks in pools: the pool, and the custom volume's name unless it is the root disk. Dependent volumes are left out,
-/// because they move with the instance.
+/// Lists the disks in storage pools as (pool, custom volume), with `None` for the root disk. Dependent volumes are
+/// skipped because they move with the instance.
 fn disks(devices: &Devices) -> impl Iterator<Item = (&str, Option<&str>)> {
     devices.values().filter(|d| d.get("type").is_some_and(|t| t == "disk") && !is_dependent(d)).filter_map(
         |d| {
@@ -206,7 +200,7 @@ fn disks(devices: &Devices) -> impl Iterator<Item = (&str, Option<&str>)> {
     )
 }
 
-/// The members' interfaces that devices are attached to by name.
+/// Lists the host interfaces that NICs are attached to with `parent`.
 fn parents(devices: &Devices) -> impl Iterator<Item = &str> {
     devices
         .values()
@@ -266,7 +260,7 @@ mod tests {
         let lacking = ground(vec![volume("container", "c1", "a"), volume("custom", "data", "a")], &[]);
         let want = Bar::Volume { pool: PoolName("local".into()), name: "data".into() };
         assert_eq!(lacking.bar(&with_data, &b), Some(want.clone()));
-        // A volume of another project is not its volume.
+        // A volume with the same name in another project does not count.
         let mut foreign = volume("custom", "data", "b");
         foreign.project = "other".into();
         assert_eq!(ground(vec![foreign], &[]).bar(&with_data, &b), Some(want));

@@ -1,8 +1,9 @@
-//! The record of a rebalance: one JSON object a line, each on disk before what it announces is done.
+//! The write-ahead journal of a rebalance: one JSON object per line, synced to disk before the action that it
+//! announces.
 //!
-//! Owns the file and its lock. It holds enough for another run to finish every move that was under way: the instance, its
-//! source and target, and whether it ran; which instances are still to be started ([`Debt`]); and which members refused an
-//! instance in a way that the cluster does not show. Does not own how a move is finished.
+//! A later run reads it to finish interrupted moves, to restart instances that were left stopped ([`PendingRestart`]),
+//! and to avoid members that rejected an instance for a reason that the API does not show. A file lock excludes
+//! concurrent runs.
 
 use crate::{power::Power, snapshot::Learned};
 use rustix::fs::{FlockOperation, flock};
@@ -23,82 +24,68 @@ use stead_placement::{
     snapshot::{Bar, InstanceId, MemberName},
 };
 
-/// The largest journal that is read. A plan of 20,000 moves takes some 10 MB.
+/// Size limit for reading a journal. A plan with 20,000 moves takes about 10 MB.
 const MAX_BYTES: u64 = 256 << 20;
 
-/// How long a member that refused an instance is gone round. Then it is tried again: somebody may have cleaned it up.
+/// Time for which a member that rejected an instance is avoided. After that it is tried again, in case it has been
+/// cleaned up.
 const BARRED_S: u64 = 24 * 3600;
 
-/// One line of a journal.
+/// One line of a journal. `at_s` is Unix time, and `number` is a move's index in the plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Entry {
-    /// A run begins. Always the first line.
+    /// Starts a run. This is always the first line.
     Run {
-        /// The cluster: SHA-256 of its certificate.
+        /// SHA-256 fingerprint of the cluster certificate.
         cluster: String,
-        /// What it carries out.
         plan: Plan,
-        /// Debts of earlier runs.
+        /// Restarts that earlier runs left pending.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         owed: Vec<Debt>,
-        /// What earlier runs learned.
+        /// Rejections recorded by earlier runs.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         barred: Vec<Barred>,
-        /// Seconds since 1970.
         at_s: u64,
     },
-    /// A move begins: from here on the instance may be stopped, or on its way.
+    /// A move has started. From here on, the instance may be stopped or in transit.
     Begun {
-        /// Its number in the plan.
         number: usize,
-        /// Whether the instance ran.
+        /// The instance's power state before the move.
         power: Power,
-        /// Its `volatile.uuid`, by which LXD calls it while it moves it.
+        /// The instance's `volatile.uuid`, which LXD uses in its temporary name during a move.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         uuid: Option<String>,
-        /// Seconds since 1970.
         at_s: u64,
     },
-    /// A move has succeeded.
+    /// A move succeeded.
     Done {
-        /// Its number in the plan.
         number: usize,
-        /// Seconds since 1970.
         at_s: u64,
     },
-    /// A move has failed. The instance is unchanged, or the text says what is wrong with it.
+    /// A move failed. The instance is unchanged unless the reason says otherwise.
     Failed {
-        /// Its number in the plan.
         number: usize,
-        /// Why.
         why: String,
-        /// Seconds since 1970.
         at_s: u64,
     },
-    /// An instance that ran is stopped, and could not be started.
+    /// An instance that was running is stopped and could not be started.
     Owed(Debt),
-    /// It runs again, or exists no more.
+    /// A pending restart is resolved: the instance is running again or no longer exists.
     Paid {
-        /// The instance.
         instance: InstanceId,
-        /// Seconds since 1970.
         at_s: u64,
     },
-    /// A member has refused an instance.
+    /// A member rejected an instance.
     Barred(Barred),
-    /// What made a member refuse an instance has been removed.
+    /// The cause of a rejection has been removed.
     Cleared {
-        /// The instance.
         instance: InstanceId,
-        /// The member.
         member: MemberName,
-        /// Seconds since 1970.
         at_s: u64,
     },
-    /// The run has ended. A move that was begun and has no end of its own is left to the next run.
+    /// The run finished. Moves that have no `Done` or `Failed` entry are left for the next run.
     Ended {
-        /// Seconds since 1970.
         at_s: u64,
     },
 }
@@ -107,102 +94,88 @@ impl Stored for Entry {
     const FORMAT: Format = Format::new("rebalance journal").migrations(&[running_becomes_power]);
 }
 
-/// Version 2 has `power` where some entries of version 1 have the boolean `running`.
+/// Migrates version 1 to version 2, which replaces the boolean `running` with `power`.
 fn running_becomes_power(entry: &mut Map<String, Value>) {
     if let Some(Value::Bool(running)) = entry.shift_remove("running") {
         entry.insert("power".to_owned(), if running { "running" } else { "stopped" }.into());
     }
 }
 
-/// An instance that ran before it was moved and is stopped: it is to be started.
+/// An instance that a move left stopped and that must be started again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Debt {
-    /// The instance.
     pub instance: InstanceId,
-    /// The member on which it ran.
+    /// The member on which the instance was running.
     pub home: MemberName,
-    /// How it is to be.
+    /// The power state to restore.
     pub power: Power,
-    /// Its `volatile.uuid`, by which LXD may still call it.
+    /// The instance's `volatile.uuid`, which may still be part of its temporary name on LXD.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<String>,
-    /// Why it could not be started.
+    /// The reason why the instance could not be started.
     pub why: String,
-    /// It was told to shut down, ran when its time for that was over, and may stop yet.
+    /// The instance was still running when its shutdown timed out, and may stop later.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shutting_down: bool,
-    /// Seconds since 1970.
+    /// Unix time.
     pub at_s: u64,
 }
 
-/// A member that refused an instance.
+/// A member's refusal to accept an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Barred {
-    /// The instance.
     pub instance: InstanceId,
-    /// The member.
     pub member: MemberName,
-    /// Why.
     pub bar: Bar,
-    /// Seconds since 1970.
+    /// Unix time.
     pub at_s: u64,
 }
 
-/// What earlier runs left.
+/// The work that earlier runs left in the journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Past {
-    /// Moves that were begun and have no end.
     pub unfinished: Vec<Unfinished>,
-    /// Instances that are to be started.
     pub owed: Vec<Debt>,
-    /// Members that refused an instance.
     pub barred: Vec<Barred>,
 }
 
 impl Past {
-    /// The members to go round at this time, in seconds since 1970.
+    /// Returns the rejections that are still in effect at the Unix time `now_s`.
     pub fn learned(&self, now_s: u64) -> Learned {
         let fresh = self.barred.iter().filter(|b| now_s.saturating_sub(b.at_s) < BARRED_S);
         fresh.map(|b| ((b.instance.clone(), b.member.clone()), b.bar.clone())).collect()
     }
 }
 
-/// A move that an earlier run began and did not end.
+/// A move that an earlier run started but did not finish.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unfinished {
-    /// Its number in that run's plan.
+    /// The move's index in that run's plan.
     pub number: usize,
-    /// The move.
     pub planned: Move,
-    /// Whether the instance ran before.
+    /// The instance's power state before the move.
     pub power: Power,
-    /// Its `volatile.uuid`.
+    /// The instance's `volatile.uuid`.
     pub uuid: Option<String>,
 }
 
-/// Why a journal cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// The file cannot be read or written.
     #[error(transparent)]
     File(#[from] PathError),
-    /// Another run holds it.
-    #[error("another rebalance of this cluster is running (it holds {})", .0.display())]
+    #[error("another rebalance of this cluster is running and holds the lock on {}", .0.display())]
     Busy(PathBuf),
-    /// A line is invalid, or a newer Stead wrote it.
+    /// A line is invalid or was written by a newer release.
     #[error("cannot read {}:{line}", path.display())]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// The line, from 1.
+        /// 1-based line number.
         line: usize,
-        /// Why.
         #[source]
         source: FormatError,
     },
-    /// The journal belongs to another cluster.
     #[error("{} is the journal of another cluster", .0.display())]
     OtherCluster(PathBuf),
 }
@@ -210,7 +183,7 @@ pub enum JournalError {
 impl Failure for JournalError {
     fn hint(&self) -> Option<String> {
         match self {
-            Self::Busy(_) => Some("wait until it ends, or stop it: the next run continues".into()),
+            Self::Busy(_) => Some("wait for it to finish, or stop it and rerun this command to resume its work".into()),
             Self::Damaged { path, source: FormatError::Invalid { .. }, .. } => Some(format!(
                 "check that no instance is being moved or was left stopped, then rename {} to start a new journal",
                 path.display()
@@ -228,10 +201,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// What the journal of a cluster in `dir` says, whether a run holds it or not.
-    ///
-    /// # Errors
-    /// [`JournalError`].
+    /// Reads the journal of `cluster` in `dir` without taking its lock.
     pub fn peek(dir: &Path, cluster: &str) -> Result<Past, JournalError> {
         let path = path(dir, cluster);
         let file = match File::open(&path) {
@@ -243,13 +213,10 @@ impl Journal {
         past(&text[..whole(&text)], &path, cluster)
     }
 
-    /// Opens the journal of a cluster in `dir`, and returns what earlier runs left.
-    ///
-    /// # Errors
-    /// [`JournalError`].
+    /// Opens and locks the journal of `cluster` in `dir`, and returns the work that earlier runs left.
     pub fn open(dir: &Path, cluster: &str) -> Result<(Self, Past), JournalError> {
         let path = path(dir, cluster);
-        fs::create_dir_all(dir).at("make directory", dir)?;
+        fs::create_dir_all(dir).at("create directory", dir)?;
         let mut file = OpenOptions::new()
             .read(true)
             .append(true)
@@ -263,19 +230,16 @@ impl Journal {
         }
         let mut text = Vec::new();
         (&mut file).take(MAX_BYTES).read_to_end(&mut text).at("read", &path)?;
-        // A line cut short by a power failure announced nothing: what it announces is done after it is on disk.
+        // A line truncated by a power failure can be dropped, because its action starts only after the line is on disk.
         let whole = whole(&text);
         let past = past(&text[..whole], &path, cluster)?;
         if whole < text.len() {
-            file.set_len(whole as u64).at("shorten", &path)?;
+            file.set_len(whole as u64).at("truncate", &path)?;
         }
         Ok((Self { path, file }, past))
     }
 
-    /// Begins a run, and drops the entries of the earlier one, of which only `owed` and `barred` are kept.
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// Starts a new run. Of the earlier entries, only the given pending restarts and rejections are carried over.
     pub fn begin(
         &mut self,
         cluster: &str,
@@ -284,24 +248,21 @@ impl Journal {
         barred: Vec<Barred>,
         at_s: u64,
     ) -> Result<(), JournalError> {
-        // With a debt nothing is dropped before the new entry is on disk.
+        // With pending restarts, append instead of truncating, so that a crash here cannot lose them.
         if owed.is_empty() {
-            self.file.set_len(0).and_then(|()| self.file.seek(SeekFrom::Start(0))).at("empty", &self.path)?;
+            self.file.set_len(0).and_then(|()| self.file.seek(SeekFrom::Start(0))).at("truncate", &self.path)?;
         }
         self.write(&Entry::Run { cluster: cluster.to_owned(), plan: plan.clone(), owed, barred, at_s })
     }
 
-    /// Writes a line, and returns when it is on disk.
-    ///
-    /// # Errors
-    /// It cannot be written.
+    /// Appends an entry and syncs it to disk.
     pub fn write(&mut self, entry: &Entry) -> Result<(), JournalError> {
-        let mut line = format::encode(entry).expect("an entry is a plain tree").to_string().into_bytes();
+        let mut line = format::encode(entry).expect("a journal entry always serializes").to_string().into_bytes();
         line.push(b'\n');
         let before = self.file.metadata().at("write", &self.path)?.len();
         let written = self.file.write_all(&line).and_then(|()| self.file.sync_data());
         if written.is_err() {
-            // Moves that run go on, and their lines must not follow half of this one.
+            // Remove the partial line, because moves that are still running will append more entries.
             let _ = self.file.set_len(before);
         }
         Ok(written.at("write", &self.path)?)
@@ -312,7 +273,7 @@ fn path(dir: &Path, cluster: &str) -> PathBuf {
     dir.join(format!("{cluster}.journal"))
 }
 
-/// The length of the whole lines.
+/// Returns the length of `text` up to and including its last newline.
 fn whole(text: &[u8]) -> usize {
     text.iter().rposition(|b| *b == b'\n').map_or(0, |n| n + 1)
 }
@@ -341,7 +302,8 @@ fn past(text: &[u8], path: &Path, cluster: &str) -> Result<Past, JournalError> {
                 bars = barred.into_iter().map(of_bar).collect();
             }
             Entry::Begun { number, power, uuid, .. } => {
-                // Begun twice: the first entry has the state before the move, unless the instance was started in between.
+                // If a move was started twice, keep the original power state, unless the instance was started in
+                // between.
                 if begun.get(&number).is_none_or(|(first, _)| *first == Power::Stopped) {
                     begun.insert(number, (power, uuid));
                 }
@@ -380,7 +342,6 @@ fn past(text: &[u8], path: &Path, cluster: &str) -> Result<Past, JournalError> {
 }
 
 impl Unfinished {
-    /// The instance.
     pub fn instance(&self) -> &InstanceId {
         &self.planned.instance
     }
@@ -420,10 +381,10 @@ mod tests {
         drop(journal);
 
         let (mut journal, left) = Journal::open(dir.path(), "f00").unwrap();
-        assert_eq!(Journal::peek(dir.path(), "f00").unwrap(), left, "a look needs no lock");
+        assert_eq!(Journal::peek(dir.path(), "f00").unwrap(), left, "peek must not need the lock");
         let want = Unfinished { number: 0, planned: plan.moves[0].clone(), power: Power::Frozen, uuid };
         assert_eq!(left.unfinished, [want]);
-        // Begun again by the run that goes on with it, when it was stopped already.
+        // The resuming run starts the move again, with the instance already stopped.
         journal.write(&Entry::Begun { number: 0, power: Power::Stopped, uuid: None, at_s: 3 }).unwrap();
         drop(journal);
         let (mut journal, left) = Journal::open(dir.path(), "f00").unwrap();
@@ -456,7 +417,7 @@ mod tests {
         drop(journal);
         let (mut journal, past) = open();
         assert_eq!((past.unfinished.len(), past.owed.as_slice()), (0, &[debt.clone()][..]));
-        // Another run begins; its beginning is cut short by a power failure.
+        // A power failure truncates the first entry of the next run.
         journal.begin("f00", &plan, past.owed, vec![], 5).unwrap();
         drop(journal);
         let path = dir.path().join("f00.journal");

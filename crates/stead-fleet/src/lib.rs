@@ -1,12 +1,6 @@
-//! Day-2 work on any Incus or LXD cluster, made by Stead or not: observe, plan, move.
+//! Day-two operations on any Incus or LXD cluster, whether or not Stead created it.
 //!
-//! Owns whether a cluster is well ([`health`]), how all of it looks at once ([`overview`]), how its members are emptied and filled again ([`evacuation`], [`note`]) and their hosts
-//! upgraded ([`upgrade`](mod@upgrade)), how the engine itself is upgraded ([`version`]), backed up ([`backup`], [`database`]) and recovered without a majority ([`recovery`], [`daemon`]), what instances need of the kernels under them ([`contract`]), which versions of images
-//! they follow ([`channel`]), and the lock of whoever does that ([`lock`]). Also how a cluster comes to trust this host ([`remote`]), how it becomes a snapshot and a plan ([`facts`], [`snapshot`], [`aim`],
-//! [`plan`], [`ground`], [`size`], [`power`], [`usage`]), by which ways programs run on members ([`shell`]), what engines write as amounts ([`amounts`]), how a plan is carried out so that nothing is lost when the tool
-//! or a server dies in the middle ([`rebalance`](mod@rebalance), [`journal`]), when that may be ([`window`]), how what a cut move leaves behind is removed ([`repair`](mod@repair)), what instances
-//! that do not exist yet would be ([`newcomers`]), how one is made ready for use ([`provision`]), one address for all members ([`frontend`]), and the server's own placement ([`scriptlet`]). Does not own where
-//! instances should be: that is `stead-placement`, which plans from the snapshot.
+//! This crate observes a cluster and carries out changes. `stead-placement` decides where instances belong.
 
 pub mod aim;
 pub mod amounts;

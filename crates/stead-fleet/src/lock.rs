@@ -1,8 +1,8 @@
-//! One operator at a time: a lock in the cluster itself, and one on this host.
+//! Ensures that only one operator changes a cluster at a time.
 //!
-//! Owns the server's setting in which the lock is, and its rules. The setting is changed only if no other has been since it was read
-//! (`If-Match`); because servers compare first and write afterwards, it is read again before the lock counts as taken. A holder that
-//! dies keeps its lock: the next run from the same state directory goes on with it.
+//! The lock consists of a key in the server configuration and a lock file on this host. The key is written with
+//! `If-Match`. The server's compare and write are not atomic, so the key is read back before the lock counts as
+//! acquired. A holder that crashes keeps the lock, and the next run from the same state directory reuses it.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -16,29 +16,28 @@ use stead_model::format::{self, Format, FormatError, NewerFormat, Plain, Stored}
 use stead_model::{Failure, FailureKind};
 use stead_os::{PathContext, PathError};
 
-/// The server's setting.
+/// The server configuration key that holds the lock.
 pub const KEY: &str = "user.stead.lock";
-/// How often the lock is taken anew because it has vanished meanwhile.
+/// Maximum number of attempts if the key disappears after being written.
 const TRIES: u32 = 5;
-/// How long after a write that of another operator may follow who had read the setting before it.
+/// Delay before the read-back, long enough for a competing write that was based on the earlier value to arrive.
 const SETTLE: Duration = Duration::from_millis(300);
 
-/// How long a member's daemon may take to shut down. Meanwhile the cluster changes no setting.
+/// Time allowed for a member's daemon to shut down. The cluster rejects configuration changes during that time.
 const SHUTS_DOWN: Duration = Duration::from_secs(90);
 
-/// How an engine begins to say that a member has not taken a change of the settings.
+/// Start of the engines' error message when a member did not accept a configuration change.
 const UNTOLD: &str = "failed to notify peer";
 
-/// Who holds a lock.
+/// The holder of a cluster lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
     /// `user@host`.
     pub by: String,
-    /// What for, as in `upgrade`.
+    /// The operation, such as `upgrade`.
     pub doing: String,
-    /// Since when.
     pub since: Timestamp,
-    /// The state directory that it is held from.
+    /// Identifies the holder's state directory.
     pub id: String,
 }
 
@@ -46,37 +45,30 @@ impl Stored for Holder {
     const FORMAT: Format = Format::implicit("cluster lock");
 }
 
-/// Why a lock is not taken.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Somebody else has it.
-    #[error("{} has been working on this cluster since {} ({})", .0.by, .0.since.strftime("%F %T UTC"), .0.doing)]
+    #[error("the cluster is locked by {} since {} ({})", .0.by, .0.since.strftime("%F %T UTC"), .0.doing)]
     Held(Holder),
-    /// A newer Stead wrote it.
+    /// The lock was written by a newer release.
     #[error("cannot read {KEY}")]
     Newer(#[source] NewerFormat),
-    /// Another run on this host has it.
-    #[error("another run on this host is working on this cluster (it holds {})", .0.display())]
+    #[error("another command on this host is changing this cluster and holds the lock on {}", .0.display())]
     Here(PathBuf),
-    /// It was written each time, and was gone when it was read.
-    #[error("the cluster's lock was written {TRIES} times, and was removed each time")]
+    #[error("the cluster lock was written {TRIES} times but disappeared each time")]
     Vanishes,
-    /// The file of this host's lock cannot be used.
     #[error(transparent)]
     File(#[from] PathError),
-    /// The cluster does not answer.
-    #[error("cannot {what} the cluster's lock")]
+    #[error("cannot {what} the cluster lock")]
     Ask {
-        /// What was tried.
         what: &'static str,
-        /// Why.
         #[source]
         source: Box<Error>,
     },
 }
 
 impl LockError {
-    /// Whether the lock is free, and nobody can take it: a cluster changes no setting while the daemon of a member is starting.
+    /// Returns whether the lock is free but cannot be written, because the cluster rejects configuration changes while
+    /// a member's daemon is starting.
     pub fn is_for_nobody(&self) -> bool {
         matches!(self, Self::Ask { source, .. } if source.code() == Some(503) && source.to_string().contains(UNTOLD))
     }
@@ -92,12 +84,13 @@ impl Failure for LockError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Held(_) => {
-                Some("if that run has ended and nobody will go on with it, --take-over takes its lock".into())
+                Some("if that command is no longer running and will not be resumed, pass --take-over".into())
             }
-            Self::Here(_) => Some("wait until it ends, or stop it: the next run continues".into()),
-            Self::Vanishes => Some(format!("another program rewrites the server's settings: have it keep {KEY}")),
+            Self::Here(_) => Some("wait for it to finish, or stop it and rerun this command to resume its work".into()),
+            Self::Vanishes => Some(format!("another program is overwriting the server configuration; make it preserve {KEY}")),
             Self::Ask { source, .. } if matches!(**source, Error::Timeout { .. }) => Some(
-                "the cluster changes no setting while the daemon of a member hangs: `stead fleet health` shows which one; end it".into(),
+                "the cluster rejects configuration changes while a member's daemon hangs; find that member \
+                 with `stead fleet health` and stop its daemon".into(),
             ),
             Self::Ask { source, .. } => source.hint(),
             Self::File(_) | Self::Newer(_) => None,
@@ -105,40 +98,36 @@ impl Failure for LockError {
     }
 }
 
-/// Who wants a lock.
+/// A request for the cluster lock.
 #[derive(Debug, Clone, Copy)]
 pub struct Claim<'a> {
-    /// The state directory's part for fleets.
+    /// The `fleet` subdirectory of the state directory.
     pub directory: &'a Path,
     /// `user@host`.
     pub by: &'a str,
-    /// What for.
+    /// The operation, such as `upgrade`.
     pub doing: &'a str,
-    /// When.
     pub now: Timestamp,
-    /// Take it from whoever holds it.
+    /// Take the lock even if another operator holds it.
     pub take_over: bool,
 }
 
-/// A lock that is held.
+/// A held cluster lock.
 #[derive(Debug)]
 pub struct Lock {
     holder: Holder,
-    /// Locked while this exists.
+    /// The lock file on this host, released on drop.
     _here: stead_files::Lock,
 }
 
 impl Lock {
-    /// Takes the lock of a cluster.
-    ///
-    /// # Errors
-    /// [`LockError`].
     pub async fn take(client: &Client, claim: Claim<'_>) -> Result<Self, LockError> {
         let server = client.server_info().await.map_err(asking("read"))?;
         let here = here(claim.directory, &server.environment.certificate_fingerprint)?;
         let id = own_id(claim.directory)?;
         let holder = Holder { by: claim.by.into(), doing: claim.doing.into(), since: claim.now, id };
-        // That of a killed run is not written again: while a member waits for its engine's version, no setting can be.
+        // Reuse an interrupted run's lock without writing it. No setting can be written while a member waits for an
+        // engine upgrade.
         let config = client.server().await.map_err(asking("read"))?.value.config;
         if let Some(Err(FormatError::Newer(newer))) = config.get(KEY).map(format::decode::<Holder>) {
             return Err(LockError::Newer(newer));
@@ -147,14 +136,14 @@ impl Lock {
         if let Some(holder) = left.filter(|left| (&left.id, &left.doing) == (&holder.id, &holder.doing)) {
             return Ok(Self { holder, _here: here });
         }
-        let text = format::encode(&holder).expect("a holder is a plain tree").to_string();
+        let text = format::encode(&holder).expect("a lock holder always serializes").to_string();
         let wanted = Config::from([(KEY.to_owned(), text)]);
         let taken = |now: &Config| match held(now) {
             Some(other) if other.id != holder.id && !claim.take_over => None,
             now => (now.as_ref() != Some(&holder)).then(|| wanted.clone()),
         };
         let write_and_read = async || {
-            write(client, taken).await.map_err(asking("take"))?;
+            write(client, taken).await.map_err(asking("acquire"))?;
             tokio::time::sleep(SETTLE).await;
             Ok(held(&client.server().await.map_err(asking("read"))?.value.config))
         };
@@ -162,20 +151,19 @@ impl Lock {
         Ok(Self { holder, _here: here })
     }
 
-    /// Gives the lock back, unless somebody else has taken it over.
-    ///
-    /// # Errors
-    /// The cluster does not answer: the lock stays, and the next run from here goes on with it.
+    /// Releases the lock unless another operator has taken it over. If this fails, the next run from this state
+    /// directory reuses the lock.
     pub async fn give_back(self, client: &Client) -> Result<(), LockError> {
         let given_back = |now: &Config| {
             let is_ours = held(now).as_ref() == Some(&self.holder);
             is_ours.then(|| Config::from([(KEY.to_owned(), String::new())]))
         };
-        write(client, given_back).await.map_err(asking("give back"))
+        write(client, given_back).await.map_err(asking("release"))
     }
 }
 
-/// Changes the server's settings, also while a member shuts down: a killed upgrade may have just begun its reboot.
+/// Updates the server configuration, retrying while a member shuts down. An interrupted upgrade may have just started a
+/// reboot.
 async fn write(client: &Client, changed: impl Fn(&Config) -> Option<Config>) -> Result<(), Error> {
     let began = Instant::now();
     loop {
@@ -188,7 +176,7 @@ async fn write(client: &Client, changed: impl Fn(&Config) -> Option<Config>) -> 
     }
 }
 
-/// Writes the lock until it is read back with a holder, which must be this one.
+/// Writes the lock until reading it back shows a holder, and fails if that is another operator.
 async fn confirm(
     holder: &Holder,
     write_and_read: impl AsyncFn() -> Result<Option<Holder>, LockError>,
@@ -207,25 +195,26 @@ fn asking(what: &'static str) -> impl Fn(Error) -> LockError {
     move |e| LockError::Ask { what, source: Box::new(e) }
 }
 
-/// Who holds the lock. What cannot be read was written by another version, and is somebody's all the same.
+/// Returns the lock's current holder. An unreadable value still counts as a lock, since another release may have
+/// written it.
 pub fn held(config: &Config) -> Option<Holder> {
     let text = config.get(KEY).filter(|text| !text.is_empty())?;
     Some(format::decode(text).unwrap_or_else(|_| Holder {
-        by: "somebody".into(),
+        by: "an unknown operator".into(),
         doing: text.chars().take(80).collect(),
         since: Timestamp::UNIX_EPOCH,
         id: String::new(),
     }))
 }
 
-/// Keeps other runs on this host away.
+/// Takes the lock file that excludes other runs on this host.
 fn here(directory: &Path, cluster: &str) -> Result<stead_files::Lock, LockError> {
-    stead_files::private_dir(directory).at("make directory", directory)?;
+    stead_files::private_dir(directory).at("create directory", directory)?;
     let path = directory.join(format!("{cluster}.lock"));
     stead_files::Lock::take(&path, Duration::ZERO).at("lock", &path)?.ok_or(LockError::Here(path))
 }
 
-/// By which a later run from this directory knows its own lock again.
+/// Returns the ID of this state directory, creating it on first use. Later runs use it to recognize their own lock.
 fn own_id(directory: &Path) -> Result<String, LockError> {
     let path = directory.join("operator.json");
     if let Some(Plain(id)) = stead_files::read_json(&path).at("read", &path)? {
@@ -282,7 +271,7 @@ mod tests {
         assert_eq!(named.by, winner.by);
         assert!(matches!(Lock::take(&client, winner).await, Err(LockError::Here(_))));
 
-        // A killed run keeps the lock for its state directory.
+        // An interrupted run keeps the lock for its state directory.
         drop(lock);
         assert!(matches!(Lock::take(&client, loser).await, Err(LockError::Held(_))));
         let (request, message) = ("PATCH /1.0".to_owned(), "no setting can be changed".to_owned());

@@ -1,6 +1,6 @@
-//! Instances that do not exist yet, as the server would create them now.
+//! Describes instances that do not exist yet, by expanding their profiles and settings as the server would.
 //!
-//! Owns how profiles and settings add up. Does not own where instances go: that is `stead_placement::place`.
+//! `stead_placement::place` chooses their members.
 
 use crate::{
     amounts, contract,
@@ -21,34 +21,24 @@ use stead_placement::{
     snapshot::{InstanceId, InstanceKind, SnapshotError, Workload},
 };
 
-/// Why the workloads of new instances cannot be determined.
 #[derive(Debug, thiserror::Error)]
 pub enum NewcomersError {
-    /// A profile does not exist.
-    #[error("project {project} has no profile {profile}")]
+    #[error("profile {profile} not found in project {project}")]
     NoProfile {
-        /// The project.
         project: String,
-        /// The name that was given.
         profile: String,
     },
-    /// A limit or size is not an amount.
-    #[error("{key}: {value:?} is not an amount that engines understand")]
+    #[error("{key}: {value:?} is not a valid size or limit")]
     Amount {
-        /// The setting.
         key: String,
-        /// What was given.
         value: String,
     },
-    /// The batch does not fit the cluster's instances, as when a name is taken.
+    /// The new instances conflict with existing ones, for example because a name is taken.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    /// The server does not answer.
     #[error("cannot {what}")]
     Ask {
-        /// What was tried.
         what: &'static str,
-        /// Why.
         #[source]
         source: Box<Error>,
     },
@@ -64,30 +54,25 @@ impl Failure for NewcomersError {
     }
 }
 
-/// What all of a batch have in common, in the words of `incus launch`.
+/// The options shared by a batch of new instances. They correspond to those of `incus launch`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Asked {
-    /// Container or virtual machine.
     pub kind: InstanceKind,
-    /// That of the server that answers when absent.
+    /// Defaults to the architecture of the member that handles the request.
     pub architecture: Option<String>,
-    /// The project they are for.
     pub project: String,
-    /// Names of profiles; later ones win.
+    /// Profile names. Later profiles override earlier ones.
     pub profiles: Vec<String>,
-    /// Settings, which win over those of profiles.
+    /// Instance configuration, which overrides the profiles.
     pub config: Config,
-    /// Settings of devices, added to those in profiles for a device of that name.
+    /// Device settings, merged into the profile device with the same name.
     pub devices: Devices,
-    /// The cluster group they are for.
+    /// Restricts placement to this cluster group.
     pub cluster_group: Option<String>,
 }
 
 impl Asked {
-    /// Checks that limits and sizes are amounts: engines refuse others, and planning would ignore them.
-    ///
-    /// # Errors
-    /// [`NewcomersError::Amount`].
+    /// Validates limits and sizes. The engines would reject invalid values, and the planner would ignore them.
     pub fn check(&self) -> Result<(), NewcomersError> {
         let is_amount = |key: &str, value: &str| match key {
             "limits.memory" => amounts::memory_mib(value, 1).is_some(),
@@ -112,11 +97,8 @@ impl Asked {
     }
 }
 
-/// Finds members for the batch on a cluster as it is. `memory`: the directory in which the members are remembered; `shell` tells what
-/// their kernels have.
-///
-/// # Errors
-/// A profile does not exist, a name is taken, or the server does not answer.
+/// Chooses members for a batch of new instances. `cache_dir` holds CPU usage samples, and `shell` is used to query the
+/// members' kernels.
 pub async fn place(
     client: &Client,
     mut facts: Facts,
@@ -132,7 +114,7 @@ pub async fn place(
     Ok(stead_placement::place(&snapshot::snapshot(&facts), policy, &batch)?)
 }
 
-/// The batch as workloads.
+/// Converts the batch into workloads for the planner.
 async fn newcomers(
     client: &Client,
     facts: &Facts,
@@ -140,11 +122,11 @@ async fn newcomers(
     asked: &Asked,
 ) -> Result<Vec<Workload>, NewcomersError> {
     let profiles = profiles(client, asked).await?;
-    let server = client.server_info().await.map_err(ask("ask the server for its architectures"))?;
+    let server = client.server_info().await.map_err(ask("get the server's architectures"))?;
     let native = server.environment.architectures.first().cloned();
     let architecture = asked.architecture.clone().or(native).unwrap_or_default();
     let (config, devices) = expanded(&profiles, asked);
-    // A share of memory is computed from the largest member: a smaller amount would not be what was asked for.
+    // Resolve a memory percentage against the largest member, so that it is never underestimated.
     let largest =
         facts.members.iter().filter_map(|m| m.resources.as_ref()).map(|r| r.memory.total >> 20).max();
     let workload = |name: &String| {
@@ -154,17 +136,14 @@ async fn newcomers(
     Ok(names.iter().map(workload).collect())
 }
 
-/// One of the batch as the server is asked to create it.
-///
-/// # Errors
-/// A profile does not exist, or the server does not answer.
+/// Builds the request that creates one instance of the batch.
 pub async fn new_instance(
     client: &Client,
     name: &str,
     source: InstanceSource,
     asked: &Asked,
 ) -> Result<NewInstance, NewcomersError> {
-    // The server replaces a profile's device of that name.
+    // An instance's device replaces the profile device with the same name, so send the merged device.
     let (_, mut devices) = expanded(&profiles(client, asked).await?, asked);
     devices.retain(|name, _| asked.devices.contains_key(name));
     let kind = match asked.kind {
@@ -192,14 +171,14 @@ async fn profiles(client: &Client, asked: &Asked) -> Result<Vec<Profile>, Newcom
     for name in &asked.profiles {
         let profile = client.profile(&asked.project, name).await.map_err(|e| match e.is_not_found() {
             true => NewcomersError::NoProfile { project: asked.project.clone(), profile: name.clone() },
-            false => ask("ask for the instances' profiles")(e),
+            false => ask("get the instances' profiles")(e),
         })?;
         profiles.push(profile.value);
     }
     Ok(profiles)
 }
 
-/// As the server expands an instance: profile after profile, then its own.
+/// Expands the configuration as the server does: each profile in order, then the instance's own settings.
 fn expanded(profiles: &[Profile], asked: &Asked) -> (Config, Devices) {
     let mut config = Config::new();
     let mut devices = Devices::new();
@@ -243,7 +222,7 @@ mod tests {
             |config: &[(&str, &str)], size: &str| asked(config, size).check().unwrap_err().to_string();
         assert_eq!(
             error(&[("limits.memory", "lots")], "1GiB"),
-            "limits.memory: \"lots\" is not an amount that engines understand"
+            "limits.memory: \"lots\" is not a valid size or limit"
         );
         assert!(error(&[("limits.cpu", "-1")], "").starts_with("limits.cpu: "));
         assert!(error(&[], "10 gigs").starts_with("root,size: "));

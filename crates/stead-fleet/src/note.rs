@@ -1,6 +1,7 @@
-//! What a cluster remembers of an evacuation, in the settings of the member itself: any operator can restore it.
+//! The record of an evacuation, stored in the member's configuration so that any operator can restore the member.
 //!
-//! Owns the setting, and what it does to the engine's own scheduler. A function of a member, without effects.
+//! The functions here compute the updated member configuration, including the setting that disables the engine's
+//! scheduler. They do no I/O.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -8,23 +9,23 @@ use stead_incus::types::{Member, MemberPut};
 use stead_model::format::{self, Format, FormatError, Stored};
 use stead_placement::snapshot::InstanceId;
 
-/// The member's setting.
+/// The member configuration key that holds the record.
 pub const KEY: &str = "user.stead.evacuation";
-/// The engine's setting that says whom its scheduler may place there.
+/// The engine's setting that controls automatic placement on a member.
 const SCHEDULER: &str = "scheduler.instance";
-/// Nobody but whoever names the member.
+/// Allows only instances that target the member explicitly.
 const MANUAL: &str = "manual";
 
-/// The record of an evacuation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Note {
-    /// `scheduler.instance` before the evacuation, empty if it was not set; none once it is so again.
+    /// The value of `scheduler.instance` before the evacuation, or empty if it was unset. `None` once it has been
+    /// restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduler: Option<String>,
-    /// Instances that are at home there.
+    /// The instances to move back when the member is restored.
     pub instances: BTreeSet<InstanceId>,
-    /// Instances on the member that were running, and that `restore` starts if the engine does not.
+    /// Instances that were stopped on the member. `restore` starts them if the engine does not.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped: BTreeSet<InstanceId>,
 }
@@ -34,22 +35,22 @@ impl Stored for Note {
 }
 
 impl Note {
-    /// Reads the note of a member, if it has one.
+    /// Reads a member's record, if it has one.
     ///
     /// # Errors
-    /// The note is from a newer release, or invalid. The functions of this module leave such a note unchanged.
+    /// Fails if the record is invalid or was written by a newer release. This module never overwrites such a record.
     pub fn read(member: &Member) -> Result<Option<Self>, FormatError> {
         member.config.get(KEY).map(format::decode).transpose()
     }
 
-    /// The note of a member that [`Self::read`] has accepted.
+    /// Returns the record of a member that has already passed [`Self::read`].
     pub(crate) fn of(member: &Member) -> Option<Self> {
         Self::read(member).ok().flatten()
     }
 }
 
-/// The member with its scheduler closed, and a note of the instances that are on it. Who is at home on another member that was
-/// evacuated before is only a guest here.
+/// Disables automatic placement on the member and adds the instances in `here` to its record. Instances that already
+/// belong to another evacuated member are not added.
 pub fn evacuating(member: &Member, here: &BTreeSet<InstanceId>, others: &[Member]) -> MemberPut {
     let mut note = Note::of(member).unwrap_or_default();
     let elsewhere: BTreeSet<InstanceId> = others
@@ -62,14 +63,14 @@ pub fn evacuating(member: &Member, here: &BTreeSet<InstanceId>, others: &[Member
     let mut changed = member.writable();
     let before = changed.config.insert(SCHEDULER.to_owned(), MANUAL.to_owned());
     if note.scheduler.is_none() {
-        // A new evacuation: entries that an earlier restore could not start are out of date.
+        // This is a new evacuation, so entries that an earlier restore failed to start are stale.
         note.stopped.clear();
     }
     note.scheduler.get_or_insert(before.unwrap_or_default());
     noted(changed, &note)
 }
 
-/// The member with its scheduler as it was.
+/// Restores the member's original `scheduler.instance` setting.
 pub fn reopened(member: &Member) -> MemberPut {
     let mut changed = member.writable();
     let Some(mut note) = Note::of(member) else { return changed };
@@ -81,13 +82,13 @@ pub fn reopened(member: &Member) -> MemberPut {
     noted(changed, &note)
 }
 
-/// The member with a note of only these instances, and without one if there are none.
+/// Replaces the instances to move back. The record is removed when it becomes empty.
 pub fn awaiting(member: &Member, instances: &BTreeSet<InstanceId>) -> MemberPut {
     let note = Note { instances: instances.clone(), ..Note::of(member).unwrap_or_default() };
     noted(member.writable(), &note)
 }
 
-/// The member with a changed [`Note::stopped`].
+/// Applies `change` to [`EvacuationRecord::stopped`].
 pub fn with_stopped(member: &Member, change: impl FnOnce(&mut BTreeSet<InstanceId>)) -> MemberPut {
     let before = Note::of(member).unwrap_or_default();
     let mut note = before.clone();
@@ -102,7 +103,7 @@ fn noted(mut member: MemberPut, note: &Note) -> MemberPut {
     match *note == Note::default() {
         true => drop(member.config.remove(KEY)),
         false => {
-            let text = format::encode(note).expect("a note is a plain tree").to_string();
+            let text = format::encode(note).expect("an evacuation record always serializes").to_string();
             member.config.insert(KEY.to_owned(), text);
         }
     }
@@ -127,7 +128,7 @@ mod tests {
             member.config.extend(before.map(|v| (SCHEDULER.to_owned(), v.to_owned())));
             let began = with("a", evacuating(&member, &ids(&["x"]), &[]));
             assert_eq!(began.config[SCHEDULER], "manual");
-            // Killed, and begun again when x had gone and y was still there.
+            // Rerun after an interruption: x has left and y is still there.
             let again = with("a", evacuating(&began, &ids(&["y"]), &[]));
             assert_eq!(Note::of(&again).unwrap().instances, ids(&["x", "y"]));
             let open = with("a", reopened(&again));

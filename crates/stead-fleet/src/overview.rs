@@ -1,6 +1,6 @@
-//! A cluster at a glance: its health, how full its members are, and what a rebalance would change.
+//! Summarizes a cluster's health, the load on its members, and what a rebalance would change.
 //!
-//! Owns the value that tables, pictures and pages are made from. A function of what was found, without effects.
+//! `stead fleet status` renders this summary as a table, a live view or an HTML page. This module does no I/O.
 
 use crate::{
     health::{Health, Problem},
@@ -15,47 +15,40 @@ use stead_placement::{
     snapshot::{InstanceId, InstanceKind, MemberName},
 };
 
-/// A cluster at one moment.
+/// A summary of a cluster at one point in time.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Overview {
-    /// How it is called here.
+    /// The name under which this host knows the cluster.
     pub name: String,
-    /// When.
     pub at: Timestamp,
-    /// Whether it is well.
     pub health: Health,
-    /// Its members, by name.
+    /// Sorted by name.
     pub members: Vec<MemberView>,
-    /// What a rebalance would do. `None`: without a majority nobody can say.
+    /// What a rebalance would do, or `None` if the cluster has no quorum.
     pub plan: Option<PlanView>,
 }
 
-/// A member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MemberView {
-    /// Its name.
     pub name: MemberName,
-    /// As the cluster says, or how its API is: `online`, `offline`, `evacuated`, `silent`, …
+    /// The cluster's status for the member, or else the state of its API: `online`, `offline`, `evacuated`, `silent`
+    /// and so on.
     pub state: String,
-    /// Its failure domain.
+    /// The member's failure domain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub domain: Option<String>,
-    /// How full it is, before and after the plan.
+    /// Resource usage before and after the plan.
     pub loads: Vec<Load>,
-    /// Its instances, by project and name.
+    /// Sorted by project and name.
     pub instances: Vec<InstanceView>,
 }
 
-/// An instance on its member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct InstanceView {
-    /// Project and name.
     pub id: InstanceId,
-    /// Whether it is a virtual machine.
     pub is_vm: bool,
-    /// Whether it runs.
     pub runs: bool,
-    /// Where the plan moves it.
+    /// The member that the plan moves the instance to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub goes_to: Option<MemberName>,
 }
@@ -63,16 +56,14 @@ pub struct InstanceView {
 /// What a rebalance would do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PlanView {
-    /// The moves, in order.
     pub moves: Vec<Move>,
-    /// How uneven the members are.
     pub imbalance: Imbalance,
-    /// Rules that cannot be kept, and settings that mean nothing, as sentences.
+    /// Descriptions of unsatisfiable rules and invalid settings.
     pub remarks: Vec<String>,
 }
 
 impl Overview {
-    /// Of a cluster's health and, if its database answers, the plan for it with the policy of that plan.
+    /// Builds the overview. `planned` holds the rebalance plan and its policy if the cluster has a quorum.
     pub fn of(name: String, at: Timestamp, health: Health, planned: Option<(&Planned, &Policy)>) -> Self {
         let mut members: Vec<MemberView> = health
             .members
@@ -119,7 +110,6 @@ impl Overview {
         Self { name, at, health, members, plan }
     }
 
-    /// What is wrong with a member.
     pub fn problems_of(&self, member: &MemberName) -> impl Iterator<Item = &Problem> {
         self.health.problems.iter().filter(move |p| p.member.as_deref() == Some(member.0.as_str()))
     }

@@ -1,6 +1,6 @@
-//! From a cluster to the plan for it: ask, plan, check.
+//! Observes a cluster, computes a placement plan for it, and verifies the plan.
 //!
-//! Owns the order of these and their errors. Does not own where instances should be: that is `stead-placement`.
+//! The planner and the checker themselves are in `stead-placement`.
 
 use crate::{
     aim::{Aim, Aimed},
@@ -16,59 +16,53 @@ use stead_incus::{Client, Error};
 use stead_model::{Failure, FailureKind};
 use stead_placement::{Plan, Policy, Snapshot, check, plan, plan::Violation, snapshot::SnapshotError};
 
-/// How often a plan is made anew because the sizes of the instances it moves became known.
+/// Maximum number of times to replan after measuring the instances that a plan moves.
 const ROUNDS: usize = 4;
 
-/// A plan for a cluster as it was a moment ago. The checker has agreed to it.
+/// A verified plan for the observed state of a cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Planned {
-    /// SHA-256 of the cluster's certificate.
+    /// SHA-256 fingerprint of the cluster certificate.
     pub fingerprint: String,
-    /// What it was made from.
+    /// The snapshot that the plan is based on.
     pub snapshot: Snapshot,
-    /// The plan.
     pub plan: Plan,
 }
 
-/// How the cluster is looked at.
+/// Options for observing a cluster before planning.
 #[derive(Clone, Copy)]
 pub struct Sight<'a> {
-    /// How it is asked.
     pub asking: Asking<'a>,
-    /// A way to run programs on members.
     pub shell: &'a dyn Shell,
-    /// Members that refused instances before.
+    /// Members that have recently rejected an instance.
     pub learned: &'a Learned,
 }
 
 impl std::fmt::Debug for Sight<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sight").field("asking", &self.asking).finish_non_exhaustive()
+        f.debug_struct("ObserveOptions").field("gather", &self.asking).finish_non_exhaustive()
     }
 }
 
 impl Sight<'_> {
-    /// By its API alone.
+    /// Uses only the API, without a shell, a cache or progress messages.
     pub const PLAIN: Self = Self { asking: Asking::QUIETLY, shell: &NoShell, learned: &Learned::new() };
 }
 
-/// Why there is no plan.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
-    /// The cluster cannot be asked.
     #[error(transparent)]
     Facts(#[from] FactsError),
-    /// The sizes of instances cannot be asked for.
-    #[error("cannot ask the cluster for the sizes of instances")]
+    #[error("cannot get the sizes of the instances")]
     Size(#[source] Box<Error>),
-    /// The engine's answers do not fit together.
-    #[error("the cluster describes itself inconsistently")]
+    #[error("the cluster reported an inconsistent state")]
     Inconsistent(#[source] SnapshotError),
-    /// The policy empties a member that does not exist: a mistyped name would leave the right one full.
-    #[error("the policy drains {0}, and the cluster has no such member")]
+    /// The policy drains a member that does not exist. Ignoring a mistyped name would leave the intended member
+    /// undrained.
+    #[error("the policy drains {0}, which is not a member of the cluster")]
     NoMember(String),
-    /// The checker, which shares no code with the planner, refuses the plan.
-    #[error("the plan breaks its own rules: {}", .0.join("; "))]
+    /// The independent checker rejected the plan.
+    #[error("the plan violates the placement rules: {}", .0.join("; "))]
     Refused(Vec<String>),
 }
 
@@ -90,10 +84,7 @@ impl Failure for PlanError {
     }
 }
 
-/// The plan for a cluster as a snapshot describes it, without asking anything. The checker has agreed to it.
-///
-/// # Errors
-/// [`PlanError::Inconsistent`], [`PlanError::Refused`].
+/// Computes and verifies a plan for a snapshot, without contacting the cluster.
 pub fn of_snapshot(snapshot: &Snapshot, policy: &Policy) -> Result<Plan, PlanError> {
     has_drained(snapshot, policy)?;
     let plan = plan(snapshot, policy).map_err(PlanError::Inconsistent)?;
@@ -111,11 +102,8 @@ fn checked(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), Plan
         .map_err(|faults| PlanError::Refused(faults.iter().map(ToString::to_string).collect()))
 }
 
-/// Asks the cluster, and plans with what it answers. Sizes that the engine does not report are asked for, of the instances
-/// that the plan moves.
-///
-/// # Errors
-/// [`PlanError`].
+/// Observes the cluster, then computes and verifies a plan. Instances that the plan moves are measured if the engine
+/// did not report their size.
 pub async fn of_cluster(
     client: &Client,
     policy: &Policy,
@@ -153,7 +141,7 @@ pub async fn of_cluster(
     Ok(Planned { fingerprint: facts.fingerprint, snapshot, plan })
 }
 
-/// Adds the cause to each refusal about a tied instance. A snapshot only records that the instance is pinned.
+/// Adds the cause to each refusal about a pinned instance. The snapshot records only that the instance is pinned.
 fn explain_ties(plan: &mut Plan, facts: &Facts) {
     let ties: HashMap<_, _> =
         facts.instances.iter().filter_map(|i| Some((id_of(i), facts.ground.rules.tie(i)?))).collect();

@@ -1,24 +1,20 @@
-//! Whether an instance runs, as far as a move has to restore it.
-//!
-//! Owns what the engine's status and last power state mean for that. Does not start or stop anything.
+//! Interprets an instance's status and last power state. This module does not start or stop anything.
 
 use serde::{Deserialize, Serialize};
 use stead_incus::types::{Instance, Member};
 
-/// The state of an instance that a move restores.
+/// The power state that a move must restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Power {
-    /// It is stopped, and stays so.
     Stopped,
-    /// It runs, or an evacuation stopped it and it runs again when it has left the evacuated member.
+    /// Running, or stopped by an evacuation and due to start once it has left the evacuated member.
     Running,
-    /// Its processes are paused.
     Frozen,
 }
 
 impl Power {
-    /// Of an instance on a member.
+    /// Returns the power state of `instance`, which is on `member`.
     pub fn of(instance: &Instance, member: Option<&Member>) -> Self {
         match instance.status.as_str() {
             "Frozen" => Self::Frozen,
@@ -29,23 +25,24 @@ impl Power {
     }
 }
 
-/// Whether an instance has processes: it runs, is frozen, or is on its way to either.
+/// Returns whether an instance has processes: it is running, frozen, or in transition.
 pub fn is_running(instance: &Instance) -> bool {
     !matches!(instance.status.as_str(), "Stopped" | "Error" | "")
 }
 
-/// Whether an instance may have processes: a daemon that has just been started says `Error` of one that runs.
+/// Returns whether an instance might have processes. A daemon that has just started reports running instances as
+/// `Error`.
 pub fn may_run(instance: &Instance) -> bool {
     instance.status != "Stopped"
 }
 
-/// Whether the evacuation of its member stopped an instance. A stop by anybody else sets its last power state to STOPPED
-/// (cmd/incusd/api_cluster_evacuation.go and lxd/api_cluster.go start only these when the member is restored).
+/// Returns whether the instance was stopped by its member's evacuation. Any other stop sets the last power state to
+/// STOPPED. The engines' restore uses the same test (cmd/incusd/api_cluster_evacuation.go, lxd/api_cluster.go).
 pub fn was_stopped_by_evacuation(instance: &Instance, member: Option<&Member>) -> bool {
     instance.status == "Stopped" && instance.ran_last() && member.is_some_and(is_evacuated)
 }
 
-/// Whether a member's instances have been moved or stopped on purpose.
+/// Returns whether a member is evacuated, or is being evacuated or restored.
 pub fn is_evacuated(member: &Member) -> bool {
     matches!(member.status.as_str(), "Evacuated" | "Evacuating" | "Restoring")
 }

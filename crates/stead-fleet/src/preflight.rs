@@ -1,7 +1,7 @@
-//! What must hold before an instance is stopped for a move: it may be moved, and will start at its target.
+//! Checks, before an instance is stopped for a move, that it can be moved and will start on the target.
 //!
-//! Owns the questions of a single move, asked when it begins. What planning already knew is asked again, because time has
-//! passed. Limits of projects are not asked for: engines do not count a move within the cluster against them.
+//! The planner's constraints are checked again because the cluster may have changed since. Project limits are not
+//! checked: the engines do not count a move within the cluster against them.
 
 use crate::{
     contract::{Kernels, needs::Needs},
@@ -22,32 +22,28 @@ use stead_placement::{
     snapshot::{Bar, PoolName},
 };
 
-/// Why a move must not begin.
+/// A reason why a move must not start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Obstacle {
-    /// It may not be moved at all.
+    /// The instance cannot be moved to any member.
     Unmovable(&'static str),
-    /// A device or setting ties it to its member.
+    /// A device or setting ties the instance to its member.
     Tied(Tie),
-    /// The target would refuse it.
+    /// The target would reject the instance.
     Barred(Bar),
-    /// The target lacks a pool.
     NoPool(String),
-    /// The target lacks a network of the engine.
+    /// The target lacks a managed network.
     NoNetwork(String),
-    /// The pool is too full.
     NoSpace {
-        /// The pool.
         pool: String,
-        /// MiB that are free.
         free_mib: u64,
-        /// MiB that it has at least.
+        /// Lower bound on the size of the instance.
         needs_mib: u64,
     },
 }
 
 impl Obstacle {
-    /// Whether another member may not have it, and planning sees it.
+    /// Returns whether the obstacle is specific to the target, so that replanning can choose another member.
     pub fn is_of_the_target(&self) -> bool {
         matches!(self, Self::Barred(_) | Self::NoPool(_) | Self::NoNetwork(_))
     }
@@ -62,16 +58,13 @@ impl fmt::Display for Obstacle {
             Self::NoPool(pool) => write!(f, "the target has no pool {pool}"),
             Self::NoNetwork(network) => write!(f, "the target has no network {network}"),
             Self::NoSpace { pool, free_mib, needs_mib } => {
-                write!(f, "the target has {free_mib} MiB free in pool {pool}, and it needs {needs_mib} MiB")
+                write!(f, "the target has {free_mib} MiB free in pool {pool}, but the instance needs {needs_mib} MiB")
             }
         }
     }
 }
 
-/// Everything in the way of a move.
-///
-/// # Errors
-/// The cluster does not answer.
+/// Returns everything that prevents the planned move.
 pub async fn obstacles(
     client: &Client,
     shell: &dyn Shell,
@@ -113,8 +106,8 @@ pub async fn obstacles(
     Ok(found)
 }
 
-/// Whether something is already where the target would put the instance's volume, though the database does not know of it.
-/// Asked where programs can be run.
+/// Returns whether the instance's volume path already exists on the target's disk, even though the database has no
+/// record of it. Returns false without shell access.
 async fn is_on_disk(
     client: &Client,
     shell: &dyn Shell,
@@ -128,7 +121,7 @@ async fn is_on_disk(
     shell.run(member, &argv).await.is_ok_and(|ran| ran.code == 0)
 }
 
-/// Whether the target's pool is too full, as far as the size is known.
+/// Returns an obstacle if the target's pool is known to be too small for the instance.
 async fn space(
     client: &Client,
     planned: &Move,
@@ -150,10 +143,8 @@ async fn space(
     Ok(lacks.then(|| Obstacle::NoSpace { pool: pool.to_owned(), free_mib, needs_mib }))
 }
 
-/// How the engine can move an instance while it runs: live, or by refreshed copies. With neither, it must be stopped.
-///
-/// # Errors
-/// The cluster does not answer.
+/// Returns whether the engine can move a running instance by (live migration, refresh migration). If it supports
+/// neither, the instance must be stopped.
 pub async fn ways(client: &Client, instance: &Instance) -> Result<(bool, bool), Error> {
     if !power::may_run(instance) {
         return Ok((false, false));

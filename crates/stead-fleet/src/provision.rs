@@ -1,12 +1,11 @@
-//! An instance made ready for use: placed, started, changed by a script that runs in it once, and left to Ansible.
+//! Provisions an instance: places it, starts it, runs a bootstrap script once, and prepares it for Ansible.
 //!
-//! What there is of the instance ([`Found`]) and what is wanted of it ([`Wanted`]) give the steps ([`steps`], pure).
-//! Doing all of it again finds only those left that may always be repeated. The instance itself remembers that it was
-//! provisioned, and by which scripts, in the file [`MEMORY`]: so do its copies and snapshots, and one that is built
-//! anew begins anew.
+//! [`steps`] derives the steps from the instance's state ([`InstanceState`]) and the options ([`ProvisionOptions`]). A
+//! second run repeats only the idempotent steps. Completed scripts are recorded inside the instance, in
+//! [`MARKER_FILE`], so copies and snapshots inherit the record and a rebuilt instance starts from scratch.
 //!
-//! Owns the steps that the engine can take. Does not own those that are taken from this host, ssh and Ansible: they are
-//! in the plan, and left to the caller.
+//! This module runs the steps that go through the engine. The ssh and Ansible steps are in the plan, but the caller
+//! runs them.
 
 use crate::{
     aim::Aim,
@@ -50,27 +49,26 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Our directory in an instance.
+/// Stead's directory inside an instance.
 const OURS: &str = "/var/lib/stead";
-/// The file of an instance that says that it was provisioned: a line for each script that has run, its SHA-256.
+/// Marks an instance as provisioned. It lists the SHA-256 digest of each completed script, one per line.
 pub const MEMORY: &str = "/var/lib/stead/provisioned";
-/// Where a script is while it runs.
+/// Path of the bootstrap script while it runs.
 const SCRIPT: &str = "/var/lib/stead/bootstrap";
-/// Directory of the ssh server's keys.
+/// Directory of the SSH host keys.
 const HOST_KEYS: &str = "/etc/ssh";
-/// Root's authorised keys, and their directory.
+/// The directory and path of root's authorized keys.
 const AUTHORISED: (&str, &str) = ("/root/.ssh", "/root/.ssh/authorized_keys");
-/// No file that is read here is longer.
+/// Size limit for files read from an instance.
 const MAX_BYTES: u64 = 1 << 20;
-/// Pause between two looks at an instance that is starting.
 const LOOK: Duration = Duration::from_millis(200);
-/// How long an instance with a network interface may be without an address before a script runs in it: the script may
-/// be what sets up its network.
+/// Time to wait for an IP address before running the script anyway, since the script may be what configures the
+/// network.
 const NETWORK: Duration = Duration::from_secs(30);
-/// How long a command that does nothing may take in an instance.
+/// Timeout for a no-op command in the instance.
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// A script that runs in an instance. It may have secrets in it.
+/// A bootstrap script. Its contents may include secrets and are left out of `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Script {
     contents: Vec<u8>,
@@ -78,7 +76,7 @@ pub struct Script {
 }
 
 impl Script {
-    /// A script for the interpreter that its first line names, else for `/bin/sh`.
+    /// Creates a script. Without a `#!` line it runs under `/bin/sh`.
     pub fn new(contents: Vec<u8>) -> Self {
         let digest = Sha256::digest(&contents).iter().map(|byte| format!("{byte:02x}")).collect();
         Self { contents, digest }
@@ -91,69 +89,56 @@ impl fmt::Debug for Script {
     }
 }
 
-/// What is wanted of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Wanted {
-    /// The image that it is created from if it does not exist.
+    /// The image to create the instance from if it does not exist.
     pub image: Option<String>,
-    /// It stays on its member, also if it was never provisioned.
+    /// Never move the instance, even if it has not been provisioned before.
     pub stays: bool,
-    /// This runs in it.
     pub script: Option<Script>,
-    /// Also if it has run already.
+    /// Run the script even if it has already succeeded.
     pub again: bool,
-    /// Who has this public key may log in as root.
+    /// A public key to authorize for root.
     pub key: Option<String>,
-    /// Its ssh server answers.
+    /// Wait until the SSH server accepts connections.
     pub ssh: bool,
-    /// Ansible has run this.
+    /// An Ansible playbook to run.
     pub playbook: Option<PathBuf>,
 }
 
-/// What there is of an instance.
+/// The current state of an existing instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// Where it is.
     pub member: MemberName,
-    /// Whether it has processes.
     pub running: bool,
-    /// Digests of the scripts that have run in it. None: it was never provisioned.
+    /// Digests of the completed scripts, or `None` if the instance has never been provisioned.
     pub memory: Option<BTreeSet<String>>,
 }
 
-/// A step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "step", rename_all = "kebab-case")]
 pub enum Step {
-    /// It is created.
     Create {
-        /// The image.
         image: String,
-        /// Where; without a cluster there is only one place.
+        /// `None` on a server that is not clustered.
         #[serde(skip_serializing_if = "Option::is_none")]
         member: Option<MemberName>,
     },
-    /// It is moved, because nothing depends on it yet.
+    /// Move an instance that has not been provisioned yet, so nothing depends on its location.
     Move {
-        /// From this member.
         from: MemberName,
-        /// To this one.
         to: MemberName,
     },
-    /// It is started.
     Start,
-    /// The script runs in it.
+    /// Run the bootstrap script.
     Bootstrap {
-        /// SHA-256 of the script, hexadecimal.
+        /// The script's digest in hexadecimal.
         sha256: String,
     },
-    /// The public key is authorised.
+    /// Add the public key to root's authorized keys.
     Authorise,
-    /// Its ssh server is waited for.
     AwaitSsh,
-    /// Ansible runs.
     Ansible {
-        /// The playbook.
         playbook: PathBuf,
     },
 }
@@ -166,14 +151,14 @@ impl fmt::Display for Step {
             Self::Move { from, to } => write!(f, "move it from {from} to {to}"),
             Self::Start => f.write_str("start it"),
             Self::Bootstrap { .. } => f.write_str("run the bootstrap script in it"),
-            Self::Authorise => f.write_str("let the ssh key log in"),
-            Self::AwaitSsh => f.write_str("wait until ssh answers"),
-            Self::Ansible { playbook } => write!(f, "run {} by Ansible", playbook.display()),
+            Self::Authorise => f.write_str("authorize the SSH key"),
+            Self::AwaitSsh => f.write_str("wait for SSH"),
+            Self::Ansible { playbook } => write!(f, "run the playbook {}", playbook.display()),
         }
     }
 }
 
-/// The steps, in their order. `best` is the member that placement's rules choose for the instance.
+/// Returns the provisioning steps in order. `best` is the member that placement chose for the instance.
 pub fn steps(found: Option<&Found>, best: Option<&MemberName>, wanted: &Wanted) -> Vec<Step> {
     let mut steps = Vec::new();
     match (found, &wanted.image, best) {
@@ -203,66 +188,47 @@ pub fn steps(found: Option<&Found>, best: Option<&MemberName>, wanted: &Wanted) 
     steps
 }
 
-/// Why an instance is not provisioned.
 #[derive(Debug, thiserror::Error)]
 pub enum ProvisionError {
-    /// It does not exist, and is not to be created.
-    #[error("there is no instance {0}")]
+    #[error("instance {0} not found")]
     NoInstance(InstanceId),
-    /// There is no such image.
-    #[error("the cluster has no image {0}")]
+    #[error("image {0} not found in the cluster")]
     NoImage(String),
-    /// No member has room for it.
-    #[error("no member for {instance}: {why}")]
+    #[error("cannot place {instance}: {why}")]
     NoMember {
-        /// The instance.
         instance: InstanceId,
-        /// Why.
         why: String,
     },
-    /// It runs, and commands cannot be run in it.
-    #[error("{instance} has run no command within {} s of its start", patience.as_secs())]
+    /// The instance is running but does not execute commands.
+    #[error("{instance} did not accept commands within {} s of starting", patience.as_secs())]
     Silent {
-        /// The instance.
         instance: InstanceId,
-        /// How long it was waited for.
         patience: Duration,
     },
-    /// The script failed.
-    #[error("the bootstrap script ended with {code} in {instance}")]
+    #[error("the bootstrap script exited with status {code} in {instance}")]
     Script {
-        /// The instance.
         instance: InstanceId,
-        /// Its exit code.
         code: i32,
     },
-    /// The instance lacks its name in the middle of a move.
-    #[error("{0} is in the middle of a move")]
+    /// The instance has a temporary name because a move is in progress.
+    #[error("{0} is being moved")]
     HalfMoved(InstanceId),
-    /// The cluster's lock cannot be taken or given back.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// The cluster cannot be observed.
     #[error(transparent)]
     Facts(#[from] FactsError),
-    /// The instance cannot be described.
     #[error(transparent)]
     Newcomers(#[from] NewcomersError),
-    /// There is no plan.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// It was not moved.
     #[error(transparent)]
     Rebalance(#[from] RebalanceError),
-    /// The lock of placements cannot be taken.
+    /// The placement lock file cannot be taken.
     #[error(transparent)]
     File(#[from] PathError),
-    /// A request failed.
     #[error("cannot {what}")]
     Ask {
-        /// What was tried.
         what: &'static str,
-        /// Why.
         #[source]
         source: Box<Error>,
     },
@@ -287,15 +253,16 @@ impl Failure for ProvisionError {
     }
     fn hint(&self) -> Option<String> {
         match self {
-            Self::NoInstance(_) => Some("--create IMAGE creates it".into()),
+            Self::NoInstance(_) => Some("pass --create IMAGE to create it".into()),
             Self::NoImage(_) => Some(
-                "the engine's client lists its images, `stead image ls` those of this host's store".into(),
+                "list the cluster's images with `incus image list` or `lxc image list`, and local images \
+                 with `stead image ls`".into(),
             ),
             Self::HalfMoved(_) => {
-                Some("if that move was interrupted, `stead fleet rebalance` ends it".into())
+                Some("if the move was interrupted, run `stead fleet rebalance` to finish it".into())
             }
             Self::Lock(source) => source.hint(),
-            Self::Script { .. } => Some("the same command runs it again".into()),
+            Self::Script { .. } => Some("rerun the command to retry the script".into()),
             Self::Facts(source) => source.hint(),
             Self::Plan(source) => source.hint(),
             Self::Rebalance(source) => source.hint(),
@@ -309,28 +276,24 @@ fn ask(what: &'static str) -> impl Fn(Error) -> ProvisionError {
     move |source| ProvisionError::Ask { what, source: Box::new(source) }
 }
 
-/// An instance, and how it is provisioned.
+/// The provisioning of one instance.
 #[derive(Clone, Copy)]
 pub struct Task<'a> {
-    /// The cluster, or a single server.
+    /// A client for a cluster or a standalone server.
     pub client: &'a Client,
-    /// The instance.
     pub instance: &'a InstanceId,
-    /// What is wanted of it.
     pub wanted: &'a Wanted,
-    /// What it is like if it is created.
+    /// Used only if the instance has to be created.
     pub asked: &'a Asked,
-    /// Metadata and root filesystem of the image, for a cluster that has no image of that name.
+    /// The image's metadata and root filesystem archives, uploaded if the cluster has no image with that name.
     pub files: Option<&'a (PathBuf, PathBuf)>,
-    /// What is wanted of placement.
     pub policy: &'a Policy,
-    /// A way to run programs on members.
     pub shell: &'a dyn Shell,
-    /// The directory of journals, and of the memory of members.
+    /// The directory that holds journals and cached member lists.
     pub journals: &'a Path,
-    /// `user@host`, for the cluster's lock.
+    /// `user@host`, recorded in the cluster lock.
     pub by: &'a str,
-    /// How long the instance may take to start.
+    /// Time allowed for the instance to start.
     pub patience: Duration,
 }
 
@@ -341,10 +304,7 @@ impl fmt::Debug for Task<'_> {
 }
 
 impl Task<'_> {
-    /// What would be done now.
-    ///
-    /// # Errors
-    /// The instance is not there and is not to be created, no member has room for it, or the cluster does not answer.
+    /// Returns the steps that provisioning would take now, without changing anything.
     pub async fn plan(&self, tell: &dyn Fn(String)) -> Result<Vec<Step>, ProvisionError> {
         let found = self.find().await?;
         let original = rebalance::name_of_original(&self.instance.name);
@@ -362,11 +322,11 @@ impl Task<'_> {
         let instance = match self.client.instance(&self.instance.project, &self.instance.name).await {
             Ok(instance) => instance.value,
             Err(e) if e.is_not_found() => return Ok(None),
-            Err(e) => return Err(ask("ask for the instance")(e)),
+            Err(e) => return Err(ask("get the instance")(e)),
         };
         let running = power::is_running(&instance);
         let memory = if is_virtual_machine(&instance) && !running {
-            // Its files can be read only while it runs. One that has run may have been provisioned.
+            // A stopped VM's files cannot be read, so assume that a VM that has ever run was provisioned.
             (!instance.last_used_at.starts_with("1970")).then(BTreeSet::new)
         } else {
             if is_virtual_machine(&instance) {
@@ -377,13 +337,13 @@ impl Task<'_> {
         Ok(Some(Found { member: MemberName(instance.location), running, memory }))
     }
 
-    /// The member that placement's rules choose. None: it is nobody's choice.
+    /// Returns the member that placement chooses, or `None` if the instance should not be placed.
     async fn best(
         &self,
         found: Option<&Found>,
         tell: &dyn Fn(String),
     ) -> Result<Option<MemberName>, ProvisionError> {
-        let server = self.client.server_info().await.map_err(ask("ask the server for its cluster"))?;
+        let server = self.client.server_info().await.map_err(ask("get the server's information"))?;
         let is_settled = found.is_some_and(|found| self.wanted.stays || found.memory.is_some());
         if !server.environment.server_clustered || is_settled {
             return Ok(None);
@@ -409,13 +369,10 @@ impl Task<'_> {
         }
     }
 
-    /// Takes the steps up to the start of the instance. Returns all of them: the caller takes those that come after.
+    /// Creates or moves the instance and starts it. Returns all steps, and the caller runs the remaining ones.
     ///
-    /// Who provisions instances of one cluster from this host at the same time takes turns with their placement, so
-    /// that each sees where the others are.
-    ///
-    /// # Errors
-    /// As [`Task::plan`]; it cannot be created or started. An instance that cannot be moved stays where it is.
+    /// Concurrent runs on this host place their instances one at a time, so that each sees the others' instances. An
+    /// instance that cannot be moved stays where it is.
     pub async fn place(
         &self,
         clock: Clock<'_>,
@@ -459,7 +416,7 @@ impl Task<'_> {
     }
 
     async fn turn(&self) -> Result<Lock, ProvisionError> {
-        let server = self.client.server_info().await.map_err(ask("ask the server for its cluster"))?;
+        let server = self.client.server_info().await.map_err(ask("get the server's information"))?;
         let path = self.journals.join(format!("{}.placing", server.environment.certificate_fingerprint));
         let lock = path.clone();
         let take =
@@ -476,13 +433,13 @@ impl Task<'_> {
         self.client.create_instance(project, member, &new).await.map_err(ask("create the instance"))
     }
 
-    /// The image by its alias or fingerprint, or else by its files, which the cluster then has by that name.
+    /// Resolves the image by alias or fingerprint. If the cluster does not have it, uploads the files under that alias.
     async fn source(&self, image: &str) -> Result<InstanceSource, ProvisionError> {
         let project = &self.instance.project;
         match self.client.image_alias(project, image).await {
             Ok(_) => return Ok(InstanceSource::Alias(image.to_owned())),
             Err(e) if e.is_not_found() => {}
-            Err(e) => return Err(ask("ask for the image")(e)),
+            Err(e) => return Err(ask("get the image")(e)),
         }
         if self.client.image(project, image).await.is_ok() {
             return Ok(InstanceSource::Fingerprint(image.to_owned()));
@@ -494,7 +451,7 @@ impl Task<'_> {
         Ok(InstanceSource::Alias(image.to_owned()))
     }
 
-    /// Moves it as a rebalance would.
+    /// Moves the instance with a single-instance rebalance.
     async fn relocate(
         &self,
         clock: Clock<'_>,
@@ -512,13 +469,13 @@ impl Task<'_> {
             shell: self.shell,
         };
         match rebalance::rebalance(request, clock, stop, tell).await {
-            // Whoever rebalances the cluster meanwhile places this one, too.
+            // A rebalance that is already running places this instance too.
             Ok(_) | Err(RebalanceError::Journal(JournalError::Busy(_))) => Ok(()),
             Err(e) => Err(e.into()),
         }
     }
 
-    /// Waits until commands run in it.
+    /// Waits until the instance executes commands.
     async fn answers(&self) -> Result<(), ProvisionError> {
         let InstanceId { project, name } = self.instance;
         let deadline = Instant::now() + self.patience;
@@ -540,10 +497,7 @@ impl Task<'_> {
         Ok(())
     }
 
-    /// Waits until commands run in it and its network is up. From here on it remembers that it was provisioned.
-    ///
-    /// # Errors
-    /// It does not start within the patience.
+    /// Waits until the instance executes commands and its network is up, and marks it as provisioned.
     pub async fn ready(&self) -> Result<(), ProvisionError> {
         self.answers().await?;
         if memory(self.client, self.instance).await?.is_none() {
@@ -561,19 +515,14 @@ impl Task<'_> {
         }
     }
 
-    /// The instance with its state.
-    ///
-    /// # Errors
-    /// The server does not answer.
+    /// Fetches the instance with its state.
     pub async fn now(&self) -> Result<Instance, ProvisionError> {
         let InstanceId { project, name } = self.instance;
-        self.client.instance_full(project, name).await.map_err(ask("ask for the state of the instance"))
+        self.client.instance_full(project, name).await.map_err(ask("get the instance's state"))
     }
 
-    /// Runs the script in it; `print` gets what that prints. It is remembered only if it succeeds.
-    ///
-    /// # Errors
-    /// [`ProvisionError::Script`]; the script cannot be run.
+    /// Runs the script in the instance and passes its output to `print`. The script is recorded as completed only if it
+    /// succeeds.
     pub async fn bootstrap(&self, script: &Script, print: impl FnMut(Printed)) -> Result<(), ProvisionError> {
         let InstanceId { project, name } = self.instance;
         let asked = ask("run the bootstrap script");
@@ -582,7 +531,7 @@ impl Task<'_> {
         let running =
             self.client.exec(project, name, &Command::new(argv.iter().copied())).await.map_err(&asked)?;
         let code = running.run(tokio::io::empty(), print).await.map_err(&asked)?;
-        // It may have removed itself.
+        // The script may have deleted itself.
         let _ = self.client.delete_file(project, name, SCRIPT).await;
         if code != 0 {
             return Err(ProvisionError::Script { instance: self.instance.clone(), code });
@@ -592,13 +541,10 @@ impl Task<'_> {
         remember(self.client, self.instance, &scripts).await
     }
 
-    /// Lets who has this public key log in as root.
-    ///
-    /// # Errors
-    /// The file cannot be read or written.
+    /// Adds a public key to root's authorized keys unless it is already there.
     pub async fn authorise(&self, key: &str) -> Result<(), ProvisionError> {
         let InstanceId { project, name } = self.instance;
-        let asked = ask("authorise the ssh key");
+        let asked = ask("authorize the SSH key");
         let (directory, file) = AUTHORISED;
         let Some(known) = read(self.client, self.instance, file).await.map_err(&asked)? else {
             let private = Attributes { mode: Some(0o700), ..Attributes::default() };
@@ -612,14 +558,11 @@ impl Task<'_> {
         self.client.write_file(project, name, file, &line, Attributes::default()).await.map_err(&asked)
     }
 
-    /// The public keys of its ssh server, as the server itself has them: `ssh-ed25519 AAAA…`. Empty until it has made
-    /// them.
-    ///
-    /// # Errors
-    /// The files cannot be read.
+    /// Reads the instance's public SSH host keys, in the form `ssh-ed25519 AAAA…`. The list is empty until the SSH
+    /// server has generated them.
     pub async fn host_keys(&self) -> Result<Vec<String>, ProvisionError> {
         let InstanceId { project, name } = self.instance;
-        let asked = ask("read the keys of the instance's ssh server");
+        let asked = ask("read the instance's SSH host keys");
         let files = match self.client.read_file(project, name, HOST_KEYS, MAX_BYTES).await {
             Ok(FileStat { kind: FileKind::Directory(files), .. }) => files,
             Ok(_) => return Ok(Vec::new()),
@@ -640,13 +583,13 @@ fn is_virtual_machine(instance: &Instance) -> bool {
     instance.kind == "virtual-machine"
 }
 
-/// Type and key of a line with a public key, without its comment.
+/// Returns the type and key from a public key line, without the comment.
 fn key_of(line: &str) -> Option<String> {
     let mut words = line.split_whitespace();
     Some(format!("{} {}", words.next()?, words.next()?))
 }
 
-/// What is to be appended to a file of authorised keys so that it has this one. None: it has it.
+/// Returns the text to append to an `authorized_keys` file, or `None` if the file already contains the key.
 fn missing_line(known: &str, key: &str) -> Option<String> {
     // A line may begin with options.
     let blob = key.split_whitespace().nth(1)?;
@@ -685,7 +628,7 @@ async fn write(
 }
 
 async fn memory(client: &Client, id: &InstanceId) -> Result<Option<BTreeSet<String>>, ProvisionError> {
-    let text = read(client, id, MEMORY).await.map_err(ask("read whether the instance was provisioned"))?;
+    let text = read(client, id, MEMORY).await.map_err(ask("read the instance's provisioning marker"))?;
     Ok(text.map(|text| text.lines().map(str::to_owned).collect()))
 }
 
@@ -696,7 +639,7 @@ async fn remember(
 ) -> Result<(), ProvisionError> {
     let text: String = scripts.iter().map(|digest| format!("{digest}\n")).collect();
     let written = write(client, id, MEMORY, text.as_bytes(), 0o600).await;
-    written.map_err(ask("write that the instance was provisioned"))
+    written.map_err(ask("write the instance's provisioning marker"))
 }
 
 #[cfg(test)]
@@ -719,7 +662,7 @@ mod tests {
             playbook: Some("site.yml".into()),
             ..Wanted::default()
         };
-        let always = ["let the ssh key log in", "wait until ssh answers", "run site.yml by Ansible"];
+        let always = ["authorize the SSH key", "wait for SSH", "run the playbook site.yml"];
         assert_eq!(
             lines(None, Some("node2"), &wanted),
             [
@@ -737,7 +680,7 @@ mod tests {
         assert_eq!(lines(Some(&done), None, &wanted), always);
         let again = Wanted { again: true, ..wanted.clone() };
         assert_eq!(lines(Some(&done), None, &again)[0], "run the bootstrap script in it");
-        // Another text is another script.
+        // A script with different contents runs again.
         let changed = Wanted { script: Some(Script::new(b"apt-get upgrade\n".to_vec())), ..wanted };
         assert_eq!(lines(Some(&done), None, &changed)[0], "run the bootstrap script in it");
         assert_eq!(lines(Some(&Found { running: false, ..new }), None, &Wanted::default()), ["start it"]);

@@ -1,9 +1,9 @@
-//! A cluster whose database has lost its majority for good: the surviving member with the newest copy begins anew,
-//! the others that survive join it, and the lost ones are removed.
+//! Recovers a cluster that has permanently lost its quorum.
 //!
-//! Owns what can be seen without a majority, the plan, and the checks that nobody is taken for lost who is not: two
-//! halves of a cluster would both go on. The plan consists of commands on members, as they are typed. It is made anew
-//! from what is there, so a killed run is gone on with by the next.
+//! The surviving member with the newest database becomes the only voter, the other survivors rejoin it, and the lost
+//! members are removed. A member that still responds is never treated as lost, because that would split the cluster in
+//! two. The plan is a list of commands to run on members. It is computed from the current state, so an interrupted
+//! recovery resumes when it is run again.
 
 mod apply;
 pub mod inventory;
@@ -25,20 +25,19 @@ use std::{collections::BTreeSet, path::Path};
 use stead_model::{Failure, FailureKind, text};
 use stead_placement::snapshot::MemberName;
 
-/// What is seen of a cluster from outside, by programs on its members.
+/// The state of a cluster, as seen through commands on its members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observed {
-    /// The daemons of its members, or why nothing is known of them.
+    /// Each member's daemon, or the reason why it could not be detected.
     pub daemons: Daemons,
-    /// Members whose API or daemon answers.
+    /// Members whose API or host responds.
     pub answering: BTreeSet<MemberName>,
-    /// Members that hold the database and vote, as the survivors remember them.
+    /// The database voters, according to the surviving members.
     pub voters: BTreeSet<MemberName>,
-    /// Whether the database has its majority.
     pub holds: bool,
 }
 
-/// The list of members that an engine keeps beside its database.
+/// The raft configuration that `cluster show` prints.
 #[derive(Deserialize)]
 struct Shown {
     #[serde(default)]
@@ -53,7 +52,7 @@ struct ShownMember {
     role: String,
 }
 
-/// Observes a cluster. `here`: what this host is called, if it may be a member whose cluster is not known otherwise.
+/// Inspects the members' hosts. `local_name` is this host's name, which is tried as a member if no members are known.
 pub async fn observe(shell: &dyn Shell, health: &Health, here: &str) -> Observed {
     let mut names: BTreeSet<MemberName> = health.members.iter().map(|m| MemberName(m.name.clone())).collect();
     if names.is_empty() {
@@ -81,11 +80,8 @@ pub async fn observe(shell: &dyn Shell, health: &Health, here: &str) -> Observed
     Observed { daemons: found, answering, voters, holds: health.quorum.holds == Some(true) }
 }
 
-/// Reads the inventory from the running cluster, or without a quorum from the newest copy in the backup at `folder`.
-/// Returns `None` if that copy is not understood.
-///
-/// # Errors
-/// [`RecoveryError::NoDatabase`], [`RecoveryError::Query`].
+/// Reads the inventory from the running cluster or, without a quorum, from the newest database in the backup at `dir`.
+/// Returns `None` if that database has an unknown format.
 pub async fn read_inventory(
     shell: &dyn Shell,
     observed: &Observed,
@@ -102,59 +98,42 @@ pub async fn read_inventory(
     Ok(read.await.ok().flatten())
 }
 
-/// Why a cluster is not recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// No member has this name.
-    #[error("the cluster has no member {0}")]
+    #[error("member {0} not found in the cluster")]
     NoMember(MemberName),
-    /// Members that were named as lost are there.
-    #[error("{} {} there, and not lost", list(.0), if .0.len() == 1 { "is" } else { "are" })]
+    #[error("{} {} reachable and cannot be marked as lost", list(.0), if .0.len() == 1 { "is" } else { "are" })]
     Alive(Vec<MemberName>),
-    /// Members can be neither reached nor are they named as lost.
-    #[error("nothing is known of {member}: {why}")]
+    /// A member is unreachable but was not declared lost.
+    #[error("cannot inspect {member}: {why}")]
     Unknown {
-        /// One of them.
         member: MemberName,
-        /// Why.
         why: String,
     },
-    /// The members that are left are a majority.
-    #[error("{} are a majority of the members that hold the database, and need no recovery", list(.0))]
+    #[error("no recovery is needed: the surviving members {} are a majority of the database voters", list(.0))]
     Majority(Vec<MemberName>),
-    /// Nobody has the database.
-    #[error("no member that is left has a copy of the database")]
+    #[error("no surviving member has a copy of the database")]
     NoDatabase,
-    /// There is no backup.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// The running cluster's database cannot be queried.
     #[error("cannot list the contents of the lost members through {member}: {why}")]
     Query {
-        /// The member that was asked.
         member: MemberName,
-        /// The client's message.
         why: String,
     },
-    /// The engine did not move an instance off a lost member.
+    /// The engine failed to move an instance off a lost member.
     #[error("no member was removed, because {} could not be moved: {why}", item.label())]
     Move {
-        /// The instance.
         item: Box<Item>,
-        /// The engine's message.
         why: String,
     },
     /// The lost members have records that the plan does not list as deleted.
     #[error("no member was removed, because that would delete {}", .0.iter().map(Item::label).collect::<Vec<_>>().join(", "))]
     WouldDelete(Vec<Item>),
-    /// A command failed.
-    #[error("on {member}, {command} failed: {why}")]
+    #[error("{command} failed on {member}: {why}")]
     Command {
-        /// The member.
         member: MemberName,
-        /// The command, as typed.
         command: String,
-        /// Why.
         why: String,
     },
 }
@@ -171,27 +150,30 @@ impl Failure for RecoveryError {
     }
     fn hint(&self) -> Option<String> {
         match self {
-            Self::Alive(_) => Some("start their daemons: with a majority nothing is lost".into()),
+            Self::Alive(_) => Some("start their daemons; if that restores the quorum, no recovery is needed".into()),
             Self::Unknown { why, .. } if why.contains("--shell") => None,
             Self::Unknown { member, .. } => {
-                Some(format!("start it; if it will never run again, add --lost {member}, which deletes the records of its local instances"))
+                Some(format!("start the member, or if it is permanently gone, add --lost {member}, which deletes the \
+                 records of its local instances"))
             }
             Self::Majority(_) => {
-                Some("start their daemons; --lost is for members that will never run again".into())
+                Some("start their daemons; use --lost only for members that are permanently gone".into())
             }
             Self::Backup(source) => source.hint(),
             Self::Command { .. } | Self::Query { .. } => Some("rerun the command to continue".into()),
             Self::Move { .. } => Some(
-                "the cluster has its quorum: move the instance to a surviving member with the engine's client, then rerun the command"
+                "the quorum is restored; move the instance to a surviving member with `incus move` or `lxc \
+                 move`, then rerun the command"
                     .into(),
             ),
             Self::WouldDelete(items) if items.iter().any(|item| item.fate == Fate::Undecided) => Some(
-                "the cluster has its quorum and works with the lost members offline; only the engine's `cluster remove --force` \
-                 removes them now, and it deletes these records even if their data is intact"
+                "the quorum is restored and the cluster works with the lost members offline; only the \
+                 engine's `cluster remove --force` can remove them now, and it deletes these records even \
+                 if their data is intact"
                     .into(),
             ),
             Self::WouldDelete(_) => {
-                Some("the cluster has its quorum: rerun without --yes to review the new plan".into())
+                Some("the quorum is restored; rerun without --yes to review the new plan".into())
             }
             Self::NoMember(member) => {
                 Some(format!("if an earlier run has removed {member}, rerun without --lost {member}"))
@@ -202,10 +184,10 @@ impl Failure for RecoveryError {
 }
 
 impl Observed {
-    /// The members that are left when these are lost, all of which are there.
+    /// Returns the members that remain when `lost` are removed.
     ///
     /// # Errors
-    /// Somebody is taken for lost who is not, or nothing has to be recovered.
+    /// Fails if a member in `lost` is reachable, if any other member is unreachable, or if no recovery is needed.
     pub fn survivors(&self, lost: &BTreeSet<MemberName>) -> Result<Vec<MemberName>, RecoveryError> {
         if let Some(unknown) = lost.iter().find(|m| !self.daemons.contains_key(m)) {
             return Err(RecoveryError::NoMember(unknown.clone()));
@@ -236,11 +218,11 @@ mod tests {
         all.iter().map(|m| MemberName((*m).to_owned())).collect()
     }
 
-    /// Four members, of which all but these are gone.
+    /// Returns a four-member cluster in which only the given members are reachable.
     pub fn observed(there: &[&str]) -> Observed {
         let daemon = |name: &MemberName| match there.contains(&name.0.as_str()) {
             true => Ok(Daemon::example(Dialect::Incus)),
-            false => Err("its host does not answer".to_owned()),
+            false => Err("its host is not responding".to_owned()),
         };
         Observed {
             daemons: names(&["a", "b", "c", "d"]).into_iter().map(|m| (m.clone(), daemon(&m))).collect(),
@@ -257,9 +239,9 @@ mod tests {
             Err(e) => e.to_string(),
         };
         assert_eq!(says(&["a"], &["b", "c", "d"]), "a");
-        assert_eq!(says(&["a", "b"], &["b", "c", "d"]), "b is there, and not lost");
-        assert_eq!(says(&["a"], &["b", "c"]), "nothing is known of d: its host does not answer");
-        assert!(says(&["a", "b", "d"], &["c"]).starts_with("a, b are a majority"));
-        assert_eq!(says(&["a"], &["b", "c", "d", "e"]), "the cluster has no member e");
+        assert_eq!(says(&["a", "b"], &["b", "c", "d"]), "b is reachable and cannot be marked as lost");
+        assert_eq!(says(&["a"], &["b", "c"]), "cannot inspect d: its host is not responding");
+        assert!(says(&["a", "b", "d"], &["c"]).starts_with("no recovery is needed: the surviving members a, b are a majority"));
+        assert_eq!(says(&["a"], &["b", "c", "d", "e"]), "member e not found in the cluster");
     }
 }

@@ -1,7 +1,6 @@
-//! Clusters reached over the network: a file for each, and how one comes to trust this host.
+//! Stores remotes, which are clusters reached over HTTPS, and establishes trust with them from a one-time token.
 //!
-//! Owns the files (the key of this host's certificate is in them: mode 0600), the certificate that is made for a cluster,
-//! and the steps from a one-time token to a cluster that answers. Does not own what the cluster is used for.
+//! Each remote has its own client certificate. Its file contains the private key and has mode 0600.
 
 mod routes;
 
@@ -28,31 +27,32 @@ use stead_model::{Failure, FailureKind, RemoteName};
 use stead_os::{PathContext, PathError, chain};
 use time::OffsetDateTime;
 
-/// As long as the certificates that the stock clients make for themselves.
+/// Matches the validity of the certificates that the `incus` and `lxc` clients generate.
 const VALIDITY: time::Duration = time::Duration::days(3650);
-/// The validity begins this long before now: the server's clock may be behind.
+/// Certificates are backdated by this much in case the server's clock is behind.
 const CLOCK_SKEW: time::Duration = time::Duration::days(1);
-/// How long one of several addresses may take to answer.
+/// Connection timeout for one address.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an address is waited for before the next one is tried beside it.
+/// Delay before the next address is tried in parallel.
 const STAGGER: Duration = Duration::from_millis(250);
-/// The port engines listen on by default.
+/// The engines' default HTTPS port.
 const PORT: u16 = 8443;
 
-/// How to reach a cluster.
+/// The addresses and credentials of a cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Remote {
-    /// `address:port` of members, in the order in which they are tried.
+    /// The `address:port` of each member, in connection order.
     pub addresses: Vec<String>,
-    /// How many of the first addresses the user named, in the token or with `--address`; the cluster listed the others. 1 if absent.
+    /// Number of leading addresses that came from the token or `--address`. The rest were reported by the cluster.
+    /// Defaults to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named: Option<usize>,
-    /// SHA-256 of the only certificate that is accepted, hexadecimal.
+    /// The pinned SHA-256 fingerprint of the cluster certificate, in hexadecimal.
     pub fingerprint: String,
-    /// Certificate of this host for the cluster, PEM.
+    /// This host's client certificate.
     pub certificate_pem: String,
-    /// Its key, PEM. A secret.
+    /// The private key of the client certificate. Never log it.
     pub key_pem: String,
 }
 
@@ -69,54 +69,41 @@ impl fmt::Debug for Remote {
     }
 }
 
-/// Why a cluster cannot be reached, or does not trust this host.
 #[derive(Debug, thiserror::Error)]
 pub enum RemoteError {
-    /// Its file cannot be read or written.
     #[error(transparent)]
     File(#[from] PathError),
-    /// No remote has that name.
-    #[error("there is no remote {0}")]
+    #[error("remote {0} not found")]
     Unknown(RemoteName),
-    /// The name is taken.
-    #[error("there is a remote {0} already")]
+    #[error("remote {0} already exists")]
     Exists(RemoteName),
-    /// The text is not a token.
-    #[error("this is not a trust token")]
+    #[error("invalid trust token")]
     Token(#[source] TokenError),
-    /// A token without an address, and none was named.
-    #[error("the token names no address of the server")]
+    #[error("the token contains no server address")]
     NoAddress,
-    /// A key or certificate could not be made.
-    #[error("cannot make a certificate for this client")]
+    #[error("cannot generate a client certificate")]
     Certificate(#[source] rcgen::Error),
-    /// None of its addresses answers as expected.
+    /// No address of the cluster responded with the expected certificate.
     #[error("cannot reach the cluster{}", besides(.others))]
     Unreachable {
-        /// The errors of the other addresses.
+        /// The errors of the remaining addresses.
         others: Vec<String>,
         /// The error of the first address.
         #[source]
         source: Box<Error>,
     },
-    /// A request failed.
     #[error("cannot {what}")]
     Ask {
-        /// What was tried.
         what: &'static str,
-        /// Why.
         #[source]
         source: Box<Error>,
     },
-    /// Its certificate for this host is restricted to projects.
-    #[error("{name} trusts this host only for {}", projects_named(.projects))]
+    /// This host's certificate is restricted to certain projects.
+    #[error("this host's access to {name} is restricted to {}", projects_named(.projects))]
     Restricted {
-        /// The remote.
         name: RemoteName,
-        /// The projects.
         projects: Vec<String>,
     },
-    /// The server accepted the token, but does not trust this client.
     #[error("the server accepted the token but does not trust this client")]
     StillUntrusted,
 }
@@ -138,23 +125,25 @@ impl Failure for RemoteError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Unknown(name) => Some(format!(
-                "`stead fleet remotes` lists those there are; `stead fleet trust {name}` makes it from a trust token"
+                "list the remotes with `stead fleet remotes`, or add this one with `stead fleet trust {name}`"
             )),
-            Self::Exists(name) => Some(format!("`stead fleet forget {name}` removes it")),
+            Self::Exists(name) => Some(format!("choose another name, or remove the remote with `stead fleet forget {name}`")),
             Self::Token(_) => {
-                Some("`incus config trust add NAME` or `lxc config trust add --name NAME` prints one".into())
+                Some("create one with `incus config trust add NAME` or `lxc config trust add --name NAME`".into())
             }
-            Self::NoAddress => Some("name one with --address".into()),
+            Self::NoAddress => Some("pass the server's address with --address".into()),
             Self::Restricted { name, .. } => Some(format!(
-                "that is enough for `stead fleet health`; for this, `stead fleet forget {name}` and make a token without restrictions"
+                "this command needs unrestricted access, unlike `stead fleet health`; run `stead fleet \
+                 forget {name}` and trust the cluster again with an unrestricted token"
             )),
             Self::Unreachable { source, .. } if matches!(**source, Error::Fingerprint { .. }) => Some(
-                "if another server has this address here, name the cluster's with `trust --address`; if the cluster's certificate was \
-                 renewed, `stead fleet forget` its name here, and trust it again with a new token".into(),
+                "if this address belongs to another server, pass the right one with `trust --address`; if \
+                 the cluster certificate was renewed, run `stead fleet forget` and trust the cluster again \
+                 with a new token".into(),
             ),
             Self::File(error) if stead_model::format::NewerFormat::find(error).is_some() => None,
             Self::File(error) if error.kind() == io::ErrorKind::InvalidData => Some(format!(
-                "restore {} from a copy, or rename it and run `stead fleet trust` with a new token",
+                "restore {} from a backup, or rename it and run `stead fleet trust` with a new token",
                 error.path.display()
             )),
             _ => None,
@@ -162,7 +151,7 @@ impl Failure for RemoteError {
     }
 }
 
-/// `project a`, or more of them.
+/// Formats a list of projects, such as `project a` or `projects a, b`.
 pub fn projects_named(projects: &[String]) -> String {
     match projects {
         [] => "no project".to_owned(),
@@ -179,19 +168,19 @@ fn asking(what: &'static str) -> impl Fn(Error) -> RemoteError {
     move |e| RemoteError::Ask { what, source: Box::new(e) }
 }
 
-/// The remotes of this host.
+/// The remotes stored on this host.
 #[derive(Debug, Clone)]
 pub struct Remotes {
     directory: PathBuf,
 }
 
 impl Remotes {
-    /// In a directory, which need not exist yet.
+    /// Opens the store in `directory`, which need not exist yet.
     pub fn new(directory: PathBuf) -> Self {
         Self { directory }
     }
 
-    /// Those in the directory of all that this host keeps of other clusters.
+    /// Opens the store below the `fleet` subdirectory of the state directory.
     pub fn of_fleet(directory: &Path) -> Self {
         Self::new(directory.join("remotes"))
     }
@@ -200,46 +189,30 @@ impl Remotes {
         self.directory.join(format!("{name}.json"))
     }
 
-    /// Reads one.
-    ///
-    /// # Errors
-    /// [`RemoteError::Unknown`]; it cannot be read.
+    /// Reads a remote. Fails with [`RemoteError::Unknown`] if it does not exist.
     pub fn get(&self, name: &RemoteName) -> Result<Remote, RemoteError> {
         let path = self.path(name);
         stead_files::read_json(&path).at("read", &path)?.ok_or_else(|| RemoteError::Unknown(name.clone()))
     }
 
-    /// Checks that the name is free.
-    ///
-    /// # Errors
-    /// [`RemoteError::Exists`].
+    /// Fails with [`RemoteError::Exists`] if the name is taken.
     pub fn vacant(&self, name: &RemoteName) -> Result<(), RemoteError> {
         if self.path(name).exists() { Err(RemoteError::Exists(name.clone())) } else { Ok(()) }
     }
 
-    /// Writes one.
-    ///
-    /// # Errors
-    /// It cannot be written.
+    /// Saves a remote, replacing any remote with the same name.
     pub fn put(&self, name: &RemoteName, remote: &Remote) -> Result<(), RemoteError> {
         let path = self.path(name);
-        stead_files::private_dir(&self.directory).at("make directory", &self.directory)?;
+        stead_files::private_dir(&self.directory).at("create directory", &self.directory)?;
         Ok(stead_files::write_json(&path, remote, Durability::Durable).at("write", &path)?)
     }
 
-    /// Removes one.
-    ///
-    /// # Errors
-    /// It cannot be removed.
     pub fn remove(&self, name: &RemoteName) -> Result<(), RemoteError> {
         let path = self.path(name);
         Ok(fs::remove_file(&path).at("remove", &path)?)
     }
 
-    /// The names of all.
-    ///
-    /// # Errors
-    /// The directory cannot be read.
+    /// Lists the names of all remotes in sorted order.
     pub fn names(&self) -> Result<Vec<RemoteName>, RemoteError> {
         let entries = match fs::read_dir(&self.directory) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -249,7 +222,7 @@ impl Remotes {
         for entry in entries {
             let file = entry.at("read", &self.directory)?.file_name();
             let stem = Path::new(&file).file_stem().and_then(|s| s.to_str()).unwrap_or_default();
-            // What is being written has another name.
+            // Skip temporary files of writes in progress.
             names.extend(RemoteName::new(stem).ok().filter(|n| self.path(n).file_name() == Some(&*file)));
         }
         names.sort();
@@ -258,11 +231,8 @@ impl Remotes {
 }
 
 impl Remote {
-    /// A client of it, by the first of its addresses that answers. They are tried in their order, each soon after the one
-    /// before it: a member that is off does not keep the others waiting.
-    ///
-    /// # Errors
-    /// [`RemoteError::Unreachable`].
+    /// Connects to the first address that responds. Attempts start in order and overlap, so a member that is down does
+    /// not delay the others.
     pub async fn connect(&self) -> Result<Client, RemoteError> {
         let mut tries: FuturesUnordered<_> = self
             .addresses
@@ -293,13 +263,14 @@ impl Remote {
     /// Checks that this host may connect to an address of the cluster.
     ///
     /// # Errors
-    /// The user did not name it, and it is neither on-link nor on a route that the user named.
+    /// Fails if the user did not specify the address and it is neither on-link nor in a network that the user
+    /// specified.
     pub async fn check_route(&self, address: &str) -> io::Result<()> {
         let checked = tokio::time::timeout(ADDRESS_TIMEOUT, routes::check(address, self.named_addresses()));
         checked.await.map_err(|_| io::ErrorKind::TimedOut)?
     }
 
-    /// Whether this host may connect to all of these members.
+    /// Returns whether this host may connect to all of these members.
     pub async fn may_probe(&self, known: &Known) -> bool {
         routes::permit_all(known, self.named_addresses()).await
     }
@@ -324,7 +295,8 @@ impl Remote {
         }
     }
 
-    /// Whether another server is at an address: TLS itself only reports that the certificate was refused.
+    /// Returns an error if the server at `address` presents another certificate. The TLS error alone says only that the
+    /// certificate was rejected.
     async fn another(&self, address: &str) -> Option<Error> {
         let shown = tls::fetch_certificate(address, ADDRESS_TIMEOUT).await.ok()?;
         let (expected, found) = (self.fingerprint.clone(), tls::fingerprint(&shown));
@@ -332,49 +304,39 @@ impl Remote {
         (found != expected).then_some(Error::Fingerprint { endpoint, expected, found })
     }
 
-    /// SHA-256 of this host's certificate, by which the cluster identifies it.
-    ///
-    /// # Errors
-    /// It is not a certificate.
+    /// Returns the SHA-256 fingerprint of this host's client certificate, by which the cluster identifies it.
     pub fn own_fingerprint(&self) -> Result<String, RemoteError> {
         let der = tls::certificate_from_pem(&self.certificate_pem)
-            .map_err(asking("read the certificate of this client"))?;
+            .map_err(asking("read the client certificate"))?;
         Ok(tls::fingerprint(&der))
     }
 
-    /// The projects that the cluster trusts this host for; all, if there is none.
-    ///
-    /// # Errors
-    /// A request's.
+    /// Returns the projects that this host's certificate is restricted to, or `None` if it is unrestricted.
     pub async fn restriction(&self, client: &Client) -> Result<Option<Vec<String>>, RemoteError> {
         let own = client.certificate(&self.own_fingerprint()?).await;
-        let own = own.map_err(asking("ask the server for what this client may do"))?;
+        let own = own.map_err(asking("get the permissions of the client certificate"))?;
         Ok(own.restricted.then_some(own.projects))
     }
 
-    /// Makes the cluster stop trusting this host.
-    ///
-    /// # Errors
-    /// It cannot be reached, or refuses.
+    /// Removes this host's certificate from the cluster's trust store.
     pub async fn renounce(&self) -> Result<(), RemoteError> {
         let own = self.own_fingerprint()?;
         let client = self.connect().await?;
         match client.send(&requests::certificates::delete(&own)).await {
-            // It has been removed already.
+            // The certificate was already removed.
             Err(e) if e.is_not_found() => Ok(()),
             other => {
-                other.map(drop).map_err(asking("remove the certificate of this client from the cluster"))
+                other.map(drop).map_err(asking("remove the client certificate from the cluster"))
             }
         }
     }
 }
 
-/// Makes a new certificate and has a cluster trust it by a token. `addresses` replace those of the token, which may not be
-/// reachable from here. The server must show the certificate that the token names, wherever it is reached. With it come the projects
-/// that the token is restricted to.
+/// Generates a client certificate and adds it to a cluster's trust store with a one-time token. Returns the remote and
+/// the projects that the token is restricted to, if any.
 ///
-/// # Errors
-/// [`RemoteError`]. A token works once: after an error of the server another one is needed.
+/// Non-empty `addresses` replace those in the token, which may be unreachable from this host. At any address, the
+/// server must present the certificate that the token pins. After a server error, a new token is needed.
 pub async fn trust(
     token: &str,
     addresses: &[String],
@@ -396,15 +358,15 @@ pub async fn trust(
     client
         .add_own_certificate(&token.client_name, token_text)
         .await
-        .map_err(asking("hand the token to the server"))?;
-    if client.server_info().await.map_err(asking("ask the server whether it trusts this client"))?.auth
+        .map_err(asking("send the token to the server"))?;
+    if client.server_info().await.map_err(asking("check whether the server trusts this client"))?.auth
         != "trusted"
     {
         return Err(RemoteError::StillUntrusted);
     }
     let restriction = remote.restriction(&client).await?;
-    // Another member can be asked when the first is away.
-    for member in client.members().await.map_err(asking("ask for the cluster's members"))? {
+    // Store the other members' addresses for failover.
+    for member in client.members().await.map_err(asking("list the cluster's members"))? {
         let address = with_port(member.url.trim_start_matches("https://"));
         if !remote.addresses.contains(&address) {
             remote.addresses.push(address);
@@ -413,7 +375,7 @@ pub async fn trust(
     Ok((remote, restriction))
 }
 
-/// `address:port`, with the engines' own port by default.
+/// Appends the default port to an address that has none.
 fn with_port(address: &str) -> String {
     if address.parse::<std::net::Ipv6Addr>().is_ok() {
         return format!("[{address}]:{PORT}");
@@ -422,7 +384,7 @@ fn with_port(address: &str) -> String {
     if bare { format!("{address}:{PORT}") } else { address.to_owned() }
 }
 
-/// A self-signed certificate and its key.
+/// Generates a self-signed certificate and returns it with its key, both as PEM.
 fn certificate(name: &str, now: OffsetDateTime) -> Result<(String, String), rcgen::Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::default();

@@ -1,15 +1,13 @@
-//! Left-over volumes of moves that were cut short: found, explained, and removed where programs can be run.
+//! Finds and removes volumes and directories left behind by interrupted moves.
 //!
-//! A move that loses its target's daemon or link in the middle may leave a volume there, in the engine's database, on its
-//! disk, or both; from then on the engine refuses that instance on that member. The engine's API deletes no volume of an
-//! instance (cmd/incusd/storage_volumes.go), so this needs a way to run programs on the member.
+//! If the target's daemon or network fails during a move, a volume can remain on the target: in the database, on disk,
+//! or both. The engine then refuses to move that instance there. The API cannot delete instance volumes
+//! (cmd/incusd/storage_volumes.go), so a repair needs shell access to the member. A daemon that is killed during a
+//! transfer also leaves its temporary directory behind.
 //!
-//! A daemon that is killed while it sends or receives a volume also leaves the folder in which it did that.
-//!
-//! Nothing is deleted that may be an instance: the program must run on the member that is meant, whose pool must not be another
-//! member's too; the volume is renamed, the instance is looked up once more, and only then the volume is deleted.
-//!
-//! Owns what is left over, and the steps that remove it. Does not own how programs are run.
+//! Three safeguards protect real instances. The shell must reach the intended member. The pool's directory must not be
+//! shared with the instance's member. The volume is renamed first, and is deleted only after the instance's location
+//! has been checked again.
 
 use crate::{
     facts::{Facts, FactsError},
@@ -27,37 +25,34 @@ use stead_incus::{
 use stead_model::{Failure, FailureKind};
 use stead_placement::snapshot::{Bar, InstanceId, MemberName, PoolName};
 
-/// What the engine's program for SQL says while another member writes to the database. Its API waits by itself.
+/// The error of the engine's SQL command while another member is writing. Unlike the API, the command does not retry.
 const LOCKED: &str = "database is locked";
-/// Pause before a locked database is asked again.
 const LOCKED_PAUSE: Duration = Duration::from_millis(200);
-/// Attempts on a locked database: half a minute.
+/// Number of attempts while the database is locked, about 30 s in total.
 const LOCKED_TRIES: u32 = 150;
 
-/// A volume that belongs to no instance on its member.
+/// A volume that is named after an instance on another member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeftOver {
-    /// The instance whose name it has.
     pub instance: InstanceId,
-    /// The member that the instance is on.
+    /// The member that hosts the instance.
     pub at: MemberName,
-    /// The member that the volume is on.
+    /// The member that has the leftover volume.
     pub member: MemberName,
-    /// Its pool.
     pub pool: PoolName,
-    /// The pool's driver.
+    /// The pool's storage driver.
     pub driver: String,
-    /// Whether the engine's database has it.
+    /// Whether the volume has a record in the database.
     pub recorded: bool,
-    /// Where it is on the disk, if anything is there.
+    /// The volume's path on the member, which may not exist.
     pub path: String,
-    /// The command that removes its record.
+    /// The command that deletes the database record.
     pub forget: Command,
 }
 
 impl LeftOver {
-    /// The commands that remove it, as typed on its member: from the disk, unless its driver keeps volumes outside of the file
-    /// system, then from the database.
+    /// Returns the commands that remove the volume when run on its member: first from disk, if the driver stores
+    /// volumes as directories, then from the database.
     pub fn remedy(&self) -> Vec<Command> {
         let mut all = self.keeps().map_or_else(|_| Vec::new(), |keeps| keeps.removal(&self.path));
         all.extend(self.recorded.then(|| self.forget.clone()));
@@ -77,14 +72,14 @@ impl fmt::Display for LeftOver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { instance, at, member, pool, recorded, .. } = self;
         let known = match recorded {
-            true => "the engine still has a record of",
-            false => "the engine refused, because there may be",
+            true => "has a database record of",
+            false => "rejected it and may still have",
         };
-        write!(f, "{instance} is on {at}, but on {member} {known} a volume of its name in pool {pool}")
+        write!(f, "{instance} is on {at}, but {member} {known} a volume with the same name in pool {pool}")
     }
 }
 
-/// How a driver keeps a volume in the file system of its member.
+/// How a storage driver lays out volumes in the member's filesystem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Keeps {
     Subvolumes,
@@ -92,12 +87,12 @@ enum Keeps {
 }
 
 impl Keeps {
-    /// The commands that delete the volume at `path` and its snapshots.
+    /// Returns the commands that delete the volume at `path` and its snapshots.
     fn removal(self, path: &str) -> Vec<Command> {
         let snapshots = snapshots_path(path);
         let mut commands = Vec::new();
         if self == Self::Subvolumes {
-            // A read-only subvolume is not removed as a directory is; what is no subvolume is.
+            // `rm` cannot remove read-only subvolumes. It handles whatever is not a subvolume afterwards.
             let each =
                 ["-mindepth", "1", "-maxdepth", "1", "-exec", "btrfs", "subvolume", "delete", "{}", "+"];
             let of_snapshots = Command::new(&[&["find", &snapshots][..], &each].concat());
@@ -110,17 +105,15 @@ impl Keeps {
     }
 }
 
-/// A folder that a member's daemon had made for a copy in progress when it was killed ([`copies`]).
+/// A temporary transfer directory left by a daemon that was killed ([`copies`]).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remnant {
-    /// The member that it is on.
     pub member: MemberName,
-    /// The folder.
     pub path: String,
 }
 
 impl Remnant {
-    /// The commands that remove it, as typed on its member.
+    /// Returns the commands that remove the directory when run on its member.
     pub fn remedy(&self) -> [Command; 2] {
         copies::removal(&self.path).map(|argv| Command::new(&argv))
     }
@@ -128,12 +121,12 @@ impl Remnant {
 
 impl fmt::Display for Remnant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {} is left of a copy whose daemon was killed", self.member, self.path)
+        write!(f, "{}: {} was left behind by an interrupted transfer", self.member, self.path)
     }
 }
 
-/// The command that lists folders of copies that were begun before the present daemon was: each daemon makes the socket of its
-/// guests' API when it starts.
+/// Returns the command that lists transfer directories older than the running daemon. The daemon's start time is that
+/// of its guest API socket.
 fn find_remnants(dialect: Dialect, pools: &[&str]) -> Command {
     let directory = dialect.facts().directory;
     let socket = match dialect {
@@ -149,14 +142,12 @@ fn find_remnants(dialect: Dialect, pools: &[&str]) -> Command {
     let socket = format!("{directory}/{socket}");
     argv.extend(["-mindepth", "1", "-maxdepth", "1", "-type", "d", "-name", "migration.*", "!", "-newer"]);
     argv.push(&socket);
-    // A pool need not have every folder.
+    // Some of the directories may not exist.
     Command { may_fail: true, ..Command::new(&argv) }
 }
 
-/// Folders of copies whose daemon was killed, on the members that answer and where programs can be run.
-///
-/// # Errors
-/// [`RepairError`], for each member that could not be searched.
+/// Finds stale transfer directories on all responding members with shell access. Also returns an error for each member
+/// that could not be searched.
 pub async fn remnants(client: &Client, shell: &dyn Shell, facts: &Facts) -> (Vec<Remnant>, Vec<RepairError>) {
     let pools: Vec<&str> =
         facts.ground.pools.iter().filter(|p| p.driver == "btrfs").map(|p| p.name.as_str()).collect();
@@ -183,10 +174,7 @@ pub async fn remnants(client: &Client, shell: &dyn Shell, facts: &Facts) -> (Vec
     (found, errors)
 }
 
-/// Removes such a folder, unless something in it is mounted.
-///
-/// # Errors
-/// [`RepairError`].
+/// Removes a stale transfer directory unless something is mounted inside it.
 pub async fn sweep(
     client: &Client,
     shell: &dyn Shell,
@@ -207,75 +195,59 @@ pub async fn sweep(
     Ok(())
 }
 
-/// Why a left-over volume was not removed.
 #[derive(Debug, thiserror::Error)]
 pub enum RepairError {
-    /// The cluster cannot be observed.
     #[error(transparent)]
     Facts(#[from] FactsError),
-    /// The cluster does not answer.
-    #[error("cannot ask for the state of {instance}")]
+    #[error("cannot get the state of {instance}")]
     Ask {
-        /// The instance.
         instance: InstanceId,
-        /// Why.
         #[source]
         source: Box<Error>,
     },
-    /// It is not left over any more.
-    #[error("{0} is being moved or has been moved: look again when that has ended")]
+    /// The volume may no longer be a leftover.
+    #[error("{0} is being moved or has just been moved; rerun the command when the move has finished")]
     Moving(InstanceId),
-    /// Its volumes are no files.
+    /// The driver does not store volumes as directories.
     #[error(
-        "pool {pool} is of the driver {driver}: remove the volume with the tools of {driver} before its record"
+        "pool {pool} uses the {driver} driver; remove the volume with the {driver} tools first, then delete its record"
     )]
     Driver {
-        /// The pool.
         pool: PoolName,
-        /// Its driver.
         driver: String,
     },
-    /// What is there is the instance itself.
+    /// The supposed leftover is the instance's own volume.
     #[error(
         "{member} and {at} share the directory of pool {pool}, so the volume on {member} is the instance's own"
     )]
     Shared {
-        /// The pool.
         pool: PoolName,
-        /// The member that the volume is on.
+        /// The member that has the volume.
         member: MemberName,
-        /// The member that the instance is on.
+        /// The member that hosts the instance.
         at: MemberName,
     },
-    /// The instance's own volume was not found, so the other volume may be the only copy of its data.
     #[error("{instance} has no volume on {at}, so the volume on {member} may be the only copy of its data")]
     OnlyCopy {
-        /// The instance.
         instance: InstanceId,
-        /// The member that the volume is on.
+        /// The member that has the volume.
         member: MemberName,
-        /// The member that the instance is on.
+        /// The member that hosts the instance.
         at: MemberName,
     },
-    /// No program can be run on the member.
-    #[error("there is no way to run programs on {0}")]
+    #[error("no shell access to {0}")]
     NoShell(MemberName),
-    /// Programs run on another machine.
-    #[error("the programs for {member} run on {found}")]
+    /// The shell reaches a different machine than the member.
+    #[error("the shell for {member} connects to {found} instead")]
     Stranger {
-        /// The member.
         member: MemberName,
-        /// Which server answers there.
+        /// The server that responded.
         found: String,
     },
-    /// A command failed.
-    #[error("on {member}, {command} failed: {why}")]
+    #[error("{command} failed on {member}: {why}")]
     Command {
-        /// The member.
         member: MemberName,
-        /// The command.
         command: String,
-        /// Why.
         why: String,
     },
 }
@@ -292,17 +264,17 @@ impl Failure for RepairError {
         match self {
             Self::Facts(source) => source.hint(),
             Self::NoShell(member) => Some(format!(
-                "give one (--shell 'ssh root@{{member}}'), or run the commands on {member} yourself"
+                "pass --shell 'ssh root@{{member}}', or run the commands on {member} yourself"
             )),
             Self::Stranger { member, .. } => {
-                Some(format!("make the command given as --shell reach {member} itself, as root"))
+                Some(format!("make sure that the --shell command logs in to {member} as root"))
             }
             _ => None,
         }
     }
 }
 
-/// Everything that is left over: by the engine's volumes, and by what earlier runs learned.
+/// Finds leftover volumes from the engine's volume list and from the rejections in the journal.
 pub fn left_overs(facts: &Facts, past: &Past, dialect: Dialect) -> Vec<LeftOver> {
     let mut found = Vec::new();
     let mut add = |instance: &Instance, member: &str, pool: &str, recorded: bool| {
@@ -340,12 +312,11 @@ pub fn left_overs(facts: &Facts, past: &Past, dialect: Dialect) -> Vec<LeftOver>
     found
 }
 
-/// A command on a member.
+/// A command to run on a member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Command {
-    /// Its words.
     pub argv: Vec<String>,
-    /// Whether the next one does its work if it fails.
+    /// Whether a failure is ignored.
     pub may_fail: bool,
 }
 
@@ -355,18 +326,18 @@ impl Command {
     }
 }
 
-/// As it is typed.
+/// Formats the command as it would be typed in a shell.
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&typed(&self.argv))
     }
 }
 
-/// The command that removes the record of a volume on a member.
+/// Returns the command that deletes the database record of a volume on a member.
 fn forget(dialect: Dialect, instance: &Instance, member: &str, pool: &str) -> Command {
     let kind = if instance.kind == "virtual-machine" { 3 } else { 0 };
     let (name, project) = (sql(&instance.name), sql(project_of(instance)));
-    // Once more in the same statement: never the volume of an instance where it is.
+    // The statement itself checks again that the instance is not on this member.
     let query = format!(
         "DELETE FROM storage_volumes WHERE type={kind} AND name={name} AND \
          node_id=(SELECT id FROM nodes WHERE name={member}) AND \
@@ -384,19 +355,20 @@ fn forget(dialect: Dialect, instance: &Instance, member: &str, pool: &str) -> Co
     }
 }
 
-/// A string of SQL.
+/// Quotes a string for SQL.
 fn sql(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 
-/// Programs on one member.
+/// Runs commands on one verified member.
 struct On<'a> {
     shell: &'a dyn Shell,
     member: &'a MemberName,
 }
 
 impl<'a> On<'a> {
-    /// A member of this cluster (SHA-256 of its certificate), which is proved: a name may lead to another machine.
+    /// Verifies that the shell reaches `member` of the cluster with the fingerprint `cluster`. A host name may resolve
+    /// to another machine.
     async fn member(
         shell: &'a dyn Shell,
         member: &'a MemberName,
@@ -423,7 +395,7 @@ impl<'a> On<'a> {
         RepairError::Command { member: self.member.clone(), command: command.to_string(), why }
     }
 
-    /// Runs a command that must succeed, unless it may fail.
+    /// Runs a command, retrying while the database is locked. A non-zero status is an error unless `may_fail` is set.
     async fn run(&self, command: &Command) -> Result<Ran, RepairError> {
         let mut tries = 1;
         let ran = loop {
@@ -451,7 +423,7 @@ impl<'a> On<'a> {
         }
     }
 
-    /// Renames a volume and its snapshots, as far as they are there.
+    /// Renames a volume and its snapshot directory, skipping whichever does not exist.
     async fn rename(&self, from: &str, to: &str) -> Result<(), RepairError> {
         for (from, to) in [(from, to), (&*snapshots_path(from), &*snapshots_path(to))] {
             if self.exists(from).await? {
@@ -471,10 +443,9 @@ impl<'a> On<'a> {
     }
 }
 
-/// Removes a left-over volume in a cluster, which SHA-256 of its certificate identifies.
+/// Removes a leftover volume. `cluster` is the SHA-256 fingerprint of the cluster certificate.
 ///
-/// # Errors
-/// [`RepairError`]. What was done before the error is not undone, but nothing of an instance is lost; doing it again is right.
+/// A failed repair is not undone, but it loses no instance data and can safely be repeated.
 pub async fn repair(
     client: &Client,
     shell: &dyn Shell,
@@ -489,14 +460,15 @@ pub async fn repair(
         is_apart(&there, &home, folder, left).await?;
     }
     is_idle(client, left).await?;
-    // Without the pool's directory, as in the LXD snap, the record would be removed and the volume left behind.
+    // If the pool's directory is not visible, as with the LXD snap, only the record would be removed and the volume
+    // would remain.
     there.run(&Command::new(&["test", "-d", folder])).await?;
     has_own_volume(client, shell, cluster, left).await?;
     let aside = format!("{folder}/.stead-left-{name}");
-    // An earlier repair may have been cut short.
+    // Clean up after an interrupted repair.
     there.delete(keeps, &aside).await?;
     there.rename(&left.path, &aside).await?;
-    // The instance may have arrived since it was looked up. From now on it would get a new volume.
+    // The instance may have arrived since the last check. Any move that starts after the rename gets a new volume.
     if let Err(moving) = is_idle(client, left).await {
         there.rename(&aside, &left.path).await?;
         return Err(moving);
@@ -509,7 +481,8 @@ pub async fn repair(
     Ok(())
 }
 
-/// Proves that the instance does not need the left-over volume: it runs, or its own volume is on its member's disk.
+/// Verifies that the instance does not need the leftover volume, because it is running or has a volume on its own
+/// member.
 async fn has_own_volume(
     client: &Client,
     shell: &dyn Shell,
@@ -529,7 +502,8 @@ async fn has_own_volume(
     }
 }
 
-/// Whether a folder of a pool is not the same one on both members, as on NFS: what is made on one is not seen on the other.
+/// Verifies that the two members do not share the pool's directory, as they would on NFS. Creates a marker on one
+/// member and looks for it on the other.
 async fn is_apart(there: &On<'_>, home: &On<'_>, folder: &str, left: &LeftOver) -> Result<(), RepairError> {
     home.run(&Command::new(&["test", "-d", folder])).await?;
     let made = there.run(&Command::new(&["mktemp", "-d", "-p", folder, ".stead-mark-XXXXXXXXXX"])).await?;
@@ -546,7 +520,7 @@ async fn is_apart(there: &On<'_>, home: &On<'_>, folder: &str, left: &LeftOver) 
     }
 }
 
-/// Whether the instance is where it was, and nobody is at work on it.
+/// Verifies that the instance is still on the same member and has no running operation.
 async fn is_idle(client: &Client, left: &LeftOver) -> Result<(), RepairError> {
     let ask = |source| RepairError::Ask { instance: left.instance.clone(), source: Box::new(source) };
     let (project, name) = (left.instance.project.as_str(), left.instance.name.as_str());

@@ -1,6 +1,6 @@
-//! The placement scriptlet on a server: which form it can run, and its installation.
+//! Installs and removes the placement scriptlet on a server, in the variant that the server supports.
 //!
-//! Owns the server's setting and who wrote the scriptlet in it. Does not own the text: that is `stead_placement::scriptlet`.
+//! `stead_placement::scriptlet` generates the text.
 
 use crate::{
     facts::{self, FactsError},
@@ -13,27 +13,20 @@ use stead_placement::{
     scriptlet::{self, View},
 };
 
-/// The server's setting.
+/// The server configuration key that holds the scriptlet.
 const KEY: &str = "instances.placement.scriptlet";
 
-/// Why a scriptlet was not made, installed or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum ScriptletError {
-    /// The cluster could not be observed.
     #[error(transparent)]
     Facts(#[from] FactsError),
-    /// The server does not support scriptlets.
-    #[error("the server cannot place instances by a scriptlet")]
+    #[error("the server does not support placement scriptlets")]
     Cannot(#[source] Box<Error>),
-    /// Stead did not write the scriptlet on the server.
-    #[error("the server has a placement scriptlet that stead did not write")]
+    #[error("the server has a placement scriptlet that was not written by Stead")]
     Foreign,
-    /// A request failed.
     #[error("cannot {what}")]
     Ask {
-        /// What was tried.
         what: &'static str,
-        /// Why.
         #[source]
         source: Box<Error>,
     },
@@ -50,8 +43,8 @@ impl Failure for ScriptletError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Facts(source) => source.hint(),
-            Self::Cannot(_) => Some("`stead fleet place` finds members for new instances from here".into()),
-            Self::Foreign => Some("--force replaces or removes it".into()),
+            Self::Cannot(_) => Some("use `stead fleet place` to choose members for new instances instead".into()),
+            Self::Foreign => Some("pass --force to replace or remove it".into()),
             Self::Ask { source, .. } => source.hint(),
         }
     }
@@ -61,14 +54,11 @@ fn asking(what: &'static str) -> impl Fn(Error) -> ScriptletError {
     move |e| ScriptletError::Ask { what, source: Box::new(e) }
 }
 
-/// The scriptlet of a policy for a cluster, with the sizes of its members in it.
-///
-/// # Errors
-/// [`ScriptletError::Cannot`] when the server does not support scriptlets.
+/// Generates the scriptlet for a policy, with the sizes of the cluster's members embedded.
 pub async fn generate(client: &Client, policy: &Policy) -> Result<String, ScriptletError> {
     able(client).await?;
     let facts = facts::gather(client, facts::Asking::QUIETLY).await?;
-    let server = client.server_info().await.map_err(asking("ask the server for its API extensions"))?;
+    let server = client.server_info().await.map_err(asking("get the server's API extensions"))?;
     let view = match server.has(scriptlet::INSTANCES_EXTENSION) {
         true => View::Instances,
         false => View::MeasuredOnly,
@@ -76,19 +66,14 @@ pub async fn generate(client: &Client, policy: &Policy) -> Result<String, Script
     Ok(scriptlet::generate(policy, Some(&snapshot(&facts)), view))
 }
 
-/// Installs a scriptlet; returns whether the setting was changed, since the same text is not sent twice. `force` replaces one
-/// that Stead did not write.
-///
-/// # Errors
-/// [`ScriptletError`], also when the server refuses the text.
+/// Installs a scriptlet and returns whether the setting changed. `force` allows replacing a scriptlet that Stead did
+/// not write.
 pub async fn install(client: &Client, text: &str, force: bool) -> Result<bool, ScriptletError> {
     set(client, text, force).await
 }
 
-/// Removes the scriptlet; returns whether there was one. `force` removes one that Stead did not write.
-///
-/// # Errors
-/// [`ScriptletError`].
+/// Removes the scriptlet and returns whether there was one. `force` allows removing a scriptlet that Stead did not
+/// write.
 pub async fn remove(client: &Client, force: bool) -> Result<bool, ScriptletError> {
     set(client, "", force).await
 }
@@ -96,13 +81,13 @@ pub async fn remove(client: &Client, force: bool) -> Result<bool, ScriptletError
 async fn able(client: &Client) -> Result<(), ScriptletError> {
     client.require(Feature::PlacementScriptlet).await.map_err(|e| match e.is_missing_extension() {
         true => ScriptletError::Cannot(Box::new(e)),
-        false => asking("ask the server for its API extensions")(e),
+        false => asking("get the server's API extensions")(e),
     })
 }
 
 async fn set(client: &Client, text: &str, force: bool) -> Result<bool, ScriptletError> {
     able(client).await?;
-    let server = client.server().await.map_err(asking("ask the server for its settings"))?.value;
+    let server = client.server().await.map_err(asking("get the server's configuration"))?.value;
     let there = server.config.get(KEY).map_or("", String::as_str);
     if there == text {
         return Ok(false);

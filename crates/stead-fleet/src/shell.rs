@@ -1,45 +1,37 @@
-//! Programs on members, where there is a way to run them: an agent, ssh, or this host itself.
+//! Runs commands on cluster members.
 //!
-//! Owns the seam and the ways that need no agent. Does not own what is run.
+//! This module defines the [`Shell`] trait and implements it for a user-supplied command such as ssh and for the local
+//! host. The implementation for Stead's node agent is in `stead-cluster`.
 
 use futures_util::future::BoxFuture;
 use std::{collections::BTreeSet, fs::File, process::Stdio};
 
-/// What a program printed, and how it ended.
+/// The exit status and output of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ran {
-    /// Its exit code.
     pub code: i32,
-    /// What it printed.
     pub stdout: String,
-    /// What it said of itself.
     pub stderr: String,
 }
 
-/// A way to run programs on members.
+/// Runs commands as root on cluster members.
 pub trait Shell: Send + Sync {
-    /// Whether programs can be run on this member.
+    /// Returns whether commands can be run on `member`.
     fn reaches(&self, member: &str) -> bool;
-    /// Runs a program to its end, without input, as root.
-    ///
-    /// # Errors
-    /// It could not be run, in words.
+    /// Runs a command to completion with no input. A non-zero exit status is not an error.
     fn run<'a>(&'a self, member: &'a str, argv: &'a [String]) -> BoxFuture<'a, Result<Ran, String>>;
-    /// Runs a program as [`Self::run`], and writes what it prints to a file of this host. Not every way can.
-    ///
-    /// # Errors
-    /// As there.
+    /// Like [`Self::run`], but writes the command's stdout to a local file. Not all implementations support this.
     fn save<'a>(
         &'a self,
         member: &'a str,
         _argv: &'a [String],
         _to: File,
     ) -> BoxFuture<'a, Result<Ran, String>> {
-        Box::pin(async move { Err(format!("there is no way to copy from {member}")) })
+        Box::pin(async move { Err(format!("cannot copy files from {member}")) })
     }
 }
 
-/// No way to run anything.
+/// A shell that reaches no member.
 #[derive(Debug, Clone, Copy)]
 pub struct NoShell;
 
@@ -48,27 +40,27 @@ impl Shell for NoShell {
         false
     }
     fn run<'a>(&'a self, member: &'a str, _: &'a [String]) -> BoxFuture<'a, Result<Ran, String>> {
-        Box::pin(async move { Err(format!("there is no way to run programs on {member}")) })
+        Box::pin(async move { Err(format!("no shell access to {member}")) })
     }
 }
 
-/// A command that runs another one on a member, such as `ssh root@{member}`; or this host, for the member that it is.
+/// Runs commands through a template such as `ssh root@{member}`, or directly if the member is this host.
 #[derive(Debug, Clone)]
 pub struct Commands {
-    /// Its words; `{member}` stands for the member's name. Empty: no such command.
+    /// The command prefix, in which `{member}` is replaced by the member's name. If empty, only local members are
+    /// reachable.
     pub template: Vec<String>,
-    /// Members that are this host.
+    /// The members that are this host.
     pub here: BTreeSet<String>,
 }
 
-/// What stands for the member's name in a template.
+/// The placeholder for the member's name in a template.
 pub const MEMBER: &str = "{member}";
 
-/// Checks that a member's name can replace [`MEMBER`] in a template or a command line. The engines allow names that a shell
-/// would interpret, or ssh would take for an option. Quoting cannot help: the placeholder may be inside quotes already.
+/// Checks that a member's name can safely replace [`MEMBER`] in a template or command line.
 ///
-/// # Errors
-/// The template has the placeholder, and the name is not plain.
+/// The engines allow names that a shell would interpret or that ssh would parse as an option. Quoting does not help,
+/// because the placeholder may already be inside quotes.
 pub fn check_substitution(template: &str, member: &str) -> Result<(), String> {
     let is_plain = member.starts_with(char::is_alphanumeric)
         && member.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
@@ -76,20 +68,21 @@ pub fn check_substitution(template: &str, member: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the member name {member:?} cannot replace {MEMBER}: it must start with a letter or digit, and contain only these, \
-         '-', '_' and '.'"
+        "the member name {member:?} cannot replace {MEMBER}: it must start with a letter or digit and \
+         contain only letters, digits, '-', '_' and '.'"
     ))
 }
 
 impl Commands {
-    /// The argument vector of a program on a member. A remote shell joins its words, so each is quoted for it.
+    /// Builds the local argument vector that runs `argv` on a member. A remote shell joins its arguments, so each one
+    /// is quoted.
     fn argv(&self, member: &str, argv: &[String]) -> Result<Vec<String>, String> {
         if self.here.contains(member) {
             return Ok(argv.to_vec());
         }
         // Without a template, the command would run on this host.
         if self.template.is_empty() {
-            return Err(format!("there is no way to run programs on {member}"));
+            return Err(format!("no shell access to {member}"));
         }
         self.template.iter().try_for_each(|word| check_substitution(word, member))?;
         let words = self.template.iter().map(|word| word.replace(MEMBER, member));
@@ -115,28 +108,29 @@ impl Shell for Commands {
 }
 
 async fn ran(argv: Vec<String>, stdout: Stdio) -> Result<Ran, String> {
-    let (program, arguments) = argv.split_first().ok_or("there is nothing to run")?;
+    let (program, arguments) = argv.split_first().ok_or("the command is empty")?;
     let failed = |e| format!("cannot run {program}: {e}");
     let mut command = tokio::process::Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
-    // The first Ctrl-C lets an upgrade end its turn; the second drops this.
+    // The first Ctrl-C lets an upgrade finish the current member. The second one drops this future and kills the
+    // command.
     stead_os::command::share_ctrl_c(command.as_std_mut());
     let output = command.spawn().map_err(failed)?.wait_with_output().await.map_err(failed)?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Ok(Ran {
-        // As shells pass a signal on.
+        // Shells also report death by a signal as 128 and above.
         code: output.status.code().unwrap_or(128),
         stdout: text(&output.stdout),
         stderr: text(&output.stderr),
     })
 }
 
-/// A program with its arguments, as they are typed.
+/// Formats a command as it would be typed in a shell.
 pub fn typed(argv: &[String]) -> String {
     argv.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
 }
 
-/// A word as a POSIX shell reads it back.
+/// Quotes a word for a POSIX shell.
 pub fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,+%".contains(c);
     if !word.is_empty() && word.chars().all(plain) {

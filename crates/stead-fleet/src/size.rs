@@ -1,27 +1,25 @@
-//! How much a move copies: what the engine does not say by itself is asked for, of the instances that are to be moved.
+//! Measures how much data a move will copy, for instances whose size the engine does not report.
 //!
-//! Owns where to ask, and in which order. Does not own what an unknown size means: placement prices it, and a limit on the
-//! rate refuses it.
+//! Callers decide how to treat an unknown size: the planner estimates its cost, and a bandwidth limit rejects it.
 
 use crate::{facts::Facts, ground::project_of, shell::Shell, snapshot::disks};
 use std::collections::BTreeMap;
 use stead_incus::{Client, Error, Feature, types::Instance};
 use stead_placement::snapshot::InstanceId;
 
-/// What is known of a size.
+/// The size of a root disk, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Size {
-    /// MiB; none if unknown.
+    /// `None` if unknown.
     pub mib: Option<u64>,
-    /// MiB that it is at least.
+    /// A lower bound.
     pub at_least_mib: u64,
 }
 
-/// Asks for the size of an instance's root disk, if its pool is local: attached volumes stay where they are. Images that
-/// were asked for are kept in `images`.
+/// Measures an instance's root disk. Disks on shared storage and attached volumes are not copied and count as zero.
+/// `images` caches image sizes between calls.
 ///
-/// # Errors
-/// The cluster does not answer. That a server cannot measure is not an error.
+/// A server that cannot measure a volume is not an error.
 pub async fn ask(
     client: &Client,
     facts: &Facts,
@@ -33,17 +31,14 @@ pub async fn ask(
         let is_root = instance.expanded_devices[device].get("path").is_some_and(|p| p == "/");
         if is_root && !facts.ground.is_shared(pool) {
             let size = of_root(client, shell, images, pool, instance).await?;
-            // A limit is the most that is copied.
+            // Fall back to the disk's size limit, which is an upper bound.
             return Ok(Size { mib: size.mib.or((limit > 0).then_some(limit)), ..size });
         }
     }
     Ok(Size { mib: Some(0), at_least_mib: 0 })
 }
 
-/// What can be known of a root disk in a pool.
-///
-/// # Errors
-/// As [`ask`].
+/// Measures a root disk in `pool`, using the volume's state, then `du`, then the image size as a lower bound.
 pub async fn of_root(
     client: &Client,
     shell: &dyn Shell,
@@ -70,13 +65,13 @@ async fn of_volume(client: &Client, pool: &str, instance: &Instance) -> Result<O
     let kind = if instance.kind == "virtual-machine" { "virtual-machine" } else { "container" };
     match client.volume_state(pool, project, kind, name, Some(&instance.location)).await {
         Ok(state) => Ok(state.usage.map(|u| u.used).filter(|used| *used > 0).map(mib)),
-        // A driver that does not measure says so in several ways.
+        // Drivers that cannot measure usage report that with various errors.
         Err(Error::Api { .. } | Error::Shape { .. }) => Ok(None),
         Err(e) => Err(e),
     }
 }
 
-/// By `du` on the member. Sparse files and shared extents make it too large rather than too small.
+/// Runs `du` on the member. Sparse files and shared extents can only make the result too large.
 async fn by_du(client: &Client, shell: &dyn Shell, pool: &str, instance: &Instance) -> Option<u64> {
     if !shell.reaches(&instance.location) {
         return None;
@@ -85,7 +80,7 @@ async fn by_du(client: &Client, shell: &dyn Shell, pool: &str, instance: &Instan
     let path = volume_path(directory, pool, instance)?;
     let mut argv = ["du", "-s", "-k", path.as_str()].map(str::to_owned).to_vec();
     if instance.snapshots.as_ref().is_some_and(|s| !s.is_empty()) {
-        // They are copied too.
+        // Snapshots are copied too.
         argv.push(snapshots_path(&path));
     }
     let ran = shell.run(&instance.location, &argv).await.ok().filter(|ran| ran.code == 0)?;
@@ -93,8 +88,8 @@ async fn by_du(client: &Client, shell: &dyn Shell, pool: &str, instance: &Instan
     Some(kib.sum::<Option<u64>>()?.div_ceil(1 << 10))
 }
 
-/// Where a pool keeps the volume of an instance on its member: `<directory>/storage-pools/POOL/containers/NAME`, the name
-/// prefixed by a project other than `default`. None if a name is no name.
+/// Returns the path of an instance's volume on its member: `<directory>/storage-pools/POOL/containers/NAME`. Outside
+/// the default project, the name is prefixed with the project. Returns `None` if a name is not a safe path component.
 pub fn volume_path(directory: &str, pool: &str, instance: &Instance) -> Option<String> {
     let project = project_of(instance);
     let plain = |name: &str| !name.is_empty() && !name.contains('/') && !name.starts_with('.');
@@ -109,7 +104,7 @@ pub fn volume_path(directory: &str, pool: &str, instance: &Instance) -> Option<S
     Some(format!("{directory}/storage-pools/{pool}/{kind}/{name}"))
 }
 
-/// Where a pool keeps the snapshots of the volume at `path`.
+/// Returns the directory that holds the snapshots of the volume at `path`.
 pub fn snapshots_path(path: &str) -> String {
     path.replacen("/containers/", "/containers-snapshots/", 1).replacen(
         "/virtual-machines/",
@@ -118,7 +113,7 @@ pub fn snapshots_path(path: &str) -> String {
     )
 }
 
-/// The size of the image that an instance was made from, compressed: it has at least that much.
+/// Returns the compressed size of an instance's base image, which is a lower bound for the instance.
 async fn of_image(client: &Client, images: &mut Images, instance: &Instance) -> Result<u64, Error> {
     let project = project_of(instance);
     let Some(fingerprint) = instance.config.get("volatile.base_image") else { return Ok(0) };
@@ -128,7 +123,7 @@ async fn of_image(client: &Client, images: &mut Images, instance: &Instance) -> 
     }
     let size = match client.image(project, fingerprint).await {
         Ok(image) => mib(image.value.size),
-        // The image may be gone, and only the instance be left.
+        // The image may have been deleted.
         Err(Error::Api { .. } | Error::Shape { .. } | Error::NoETag { .. }) => 0,
         Err(e) => return Err(e),
     };
@@ -140,10 +135,10 @@ fn mib(bytes: u64) -> u64 {
     bytes.div_ceil(1 << 20)
 }
 
-/// Sizes of images in MiB, by project and fingerprint.
+/// Image sizes in MiB, keyed by project and fingerprint.
 pub type Images = BTreeMap<(String, String), u64>;
 
-/// Sizes that were asked for.
+/// Measured sizes by instance.
 pub type Sizes = BTreeMap<InstanceId, Size>;
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
-//! From an engine's answers to the snapshot that placement plans with.
+//! Converts [`Facts`] into the snapshot that `stead-placement` plans with.
 //!
-//! Owns how the engine's words map to the snapshot's: limits to amounts, devices to what ties an instance to its member.
-//! A function of [`Facts`], without effects.
+//! Limits become amounts, and devices become constraints. This module does no I/O.
 
 use crate::{
     amounts,
@@ -21,18 +20,18 @@ use stead_placement::snapshot::{
     PoolName, Schedulable, Snapshot, Workload,
 };
 
-/// The setting in which an engine keeps the cluster group that an instance was created for.
+/// The key in which the engine stores the cluster group that an instance was created for.
 pub(crate) const CLUSTER_GROUP: &str = "volatile.cluster.group";
 
-/// Members that refused an instance in a way that the cluster does not show.
+/// Members that rejected an instance for a reason that the API does not show.
 pub type Learned = BTreeMap<(InstanceId, MemberName), Bar>;
 
-/// The snapshot of a cluster.
+/// Builds a snapshot from the facts alone.
 pub fn snapshot(facts: &Facts) -> Snapshot {
     with_learned(facts, &Sizes::new(), &Learned::new())
 }
 
-/// The snapshot of a cluster, with what was asked or learned besides.
+/// Builds a snapshot that includes measured sizes and recorded rejections.
 pub fn with_learned(facts: &Facts, sizes: &Sizes, learned: &Learned) -> Snapshot {
     let members: Vec<Member> = facts.members.iter().map(|m| member(m, facts)).collect();
     let memory: HashMap<&str, u64> = members.iter().map(|m| (m.name.0.as_str(), m.memory_mib)).collect();
@@ -56,7 +55,6 @@ pub fn with_learned(facts: &Facts, sizes: &Sizes, learned: &Learned) -> Snapshot
     Snapshot { members, instances }
 }
 
-/// The identity of an instance.
 pub fn id_of(instance: &EngineInstance) -> InstanceId {
     InstanceId { project: project_of(instance).to_owned(), name: instance.name.clone() }
 }
@@ -111,7 +109,7 @@ fn member(m: &MemberFacts, facts: &Facts) -> Member {
     }
 }
 
-/// A member's failure domain: its setting of ours, else the engine's, whose word for "not set" is `default`.
+/// Returns a member's failure domain. Stead's setting takes precedence over the engine's, where `default` means unset.
 fn domain(member: &EngineMember) -> Option<String> {
     let ours = member.config.get(DOMAIN).filter(|name| !name.is_empty());
     let engine = Some(&member.failure_domain).filter(|name| !["", "default"].contains(&name.as_str()));
@@ -131,7 +129,7 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
         workload(id_of(i), kind, &i.architecture, &i.expanded_config, &i.expanded_devices, member_mib);
     workload.barred = facts.kernels.bars(&Needs::of(&i.expanded_config));
     workload.barred.extend(facts.ground.bars(i, &facts.all_members()));
-    // The engine keeps the name of a group that was deleted.
+    // Ignore a cluster group that has been deleted; the engine keeps its name on the instance.
     workload.cluster_group.take_if(|group| !facts.members.iter().any(|m| m.member.groups.contains(group)));
     let waiting = facts.usage.waiting.get(&i.location).copied().unwrap_or_default();
     let memory = state.and_then(|s| usage(s.memory.usage));
@@ -146,7 +144,7 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
         running,
         resumes: power::was_stopped_by_evacuation(i, facts.member(&i.location)),
         ephemeral: i.ephemeral,
-        // An unknown value pins the instance, and is not a request to stop it.
+        // An unknown value pins the instance but does not request a stop.
         evacuation: Evacuation::parse(i.setting(EVACUATE)).unwrap_or_default(),
         pinned: facts.ground.rules.tie(i).is_some(),
         terraform: i.expanded_config.contains_key(TERRAFORM),
@@ -157,7 +155,7 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
     }
 }
 
-/// How much a move copies: the root disk, if its pool is local. Volumes that are attached stay where they are.
+/// Returns how much a move copies: the root disk if its pool is local. Attached volumes are not copied.
 fn size(i: &EngineInstance, facts: &Facts) -> Size {
     let usage = |n: i64| u64::try_from(n).ok().filter(|n| *n > 0).map(|n| n.div_ceil(1 << 20));
     let mut size = Size { mib: Some(0), at_least_mib: 0 };
@@ -171,7 +169,8 @@ fn size(i: &EngineInstance, facts: &Facts) -> Size {
     size
 }
 
-/// What an instance with these settings and devices (including those of its profiles) needs of a member with so much memory.
+/// Builds the workload of an instance from its expanded configuration and devices. `member_mib` is the base for memory
+/// percentages.
 pub fn workload(
     id: InstanceId,
     kind: InstanceKind,
@@ -200,10 +199,10 @@ pub fn workload(
     }
 }
 
-/// The limits of an instance, where it has any.
+/// Parses an instance's CPU and memory limits.
 pub fn limits(config: &Config, member_mib: u64) -> Amounts {
     let get = |key: &str| config.get(key).map(String::as_str).filter(|v| !v.is_empty());
-    // Any user of a project may write any number, which must not keep the cluster from being planned.
+    // Clamp the values, so that an absurd limit set by a project's user cannot break planning for the whole cluster.
     let possible = |amount: u64| amount.min(MAX_AMOUNT);
     let threads = get("limits.cpu").and_then(amounts::cpu_milli);
     let allowed = get("limits.cpu.allowance").and_then(|text| amounts::allowance_milli(text, threads));
@@ -213,7 +212,7 @@ pub fn limits(config: &Config, member_mib: u64) -> Amounts {
     }
 }
 
-/// Disks in a pool: device, pool, and size limit in MiB (0 when none is set).
+/// Lists the disks in storage pools as (device, pool, size limit in MiB). The limit is 0 if unset.
 pub(crate) fn disks(devices: &Devices) -> impl Iterator<Item = (&str, &str, u64)> {
     devices.iter().filter(|(_, d)| d.get("type").is_some_and(|t| t == "disk")).filter_map(|(name, d)| {
         let size = d.get("size").and_then(|s| amounts::mib(s)).unwrap_or(0);

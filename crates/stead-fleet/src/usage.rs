@@ -1,8 +1,8 @@
-//! What containers without limits use of processors: the rate between two samples of their processor time, the longer apart the
-//! better. Where a member's programs wait for processors or memory, they would use more than they get.
+//! Measures the CPU usage of containers that have no limits, and the resource pressure on their members.
 //!
-//! Owns the samples, the file in which one is kept for the next time, and the reading of pressure. Does not own what usage counts
-//! for: that is placement's policy.
+//! Usage is the rate between two samples of CPU time. Samples are cached on disk, because a longer interval gives a
+//! better average. On a member under pressure, demand exceeds usage and is scaled up accordingly. The placement policy
+//! decides how the results are used.
 
 use crate::{
     facts::Facts,
@@ -25,37 +25,35 @@ use stead_placement::{
     snapshot::InstanceId,
 };
 
-/// Two samples are at least this far apart. A shorter time would measure single requests.
+/// Minimum interval between two samples. A shorter one would mostly measure individual requests.
 const APART: Duration = Duration::from_secs(1);
-/// After this time another sample is kept. Two are, so that the mean is over this time at least.
+/// Interval at which a new sample is cached. The last two are kept, so the average covers at least this long.
 const KEPT: Duration = Duration::from_secs(3600);
-/// A sample as old as this is not used any more: an old mean hides what changed since.
+/// Age at which a sample is discarded, because a very long average hides recent changes.
 const STALE: Duration = Duration::from_secs(24 * 3600);
-/// How many members are asked at the same time.
+/// Number of members to query in parallel.
 const AT_ONCE: usize = 8;
-/// What waits longer than this share of the time is taken to wait for so long, in per cent: demand is then at most four times use.
+/// Cap on the pressure in percent, which limits estimated demand to four times the usage.
 const MOST_WAITING: f64 = 75.0;
 
-/// What is known of usage.
+/// Measured usage and pressure.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Usage {
-    /// Thousandths of a processor thread.
+    /// CPU usage in millicores.
     pub cpu_milli: BTreeMap<InstanceId, u64>,
-    /// By member, for how much of the time something waits there; members that were not asked are absent.
+    /// Pressure by member. Members without shell access are absent.
     pub waiting: BTreeMap<String, Waiting>,
 }
 
-/// For how much of the last minute something waited on a member, in per cent (the kernel's "some" pressure).
+/// Percentage of the last minute in which at least one task was stalled (the `some` value of Linux PSI).
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Waiting {
-    /// For a processor.
     pub cpu: f64,
-    /// For memory.
     pub memory: f64,
 }
 
 impl Waiting {
-    /// Of the kernel's `pressure/cpu` and `pressure/memory`, one after the other.
+    /// Parses the concatenated contents of /proc/pressure/cpu and /proc/pressure/memory.
     pub fn parse(text: &str) -> Option<Self> {
         let mut some = text.lines().filter_map(|line| line.strip_prefix("some ")).map(|line| {
             let mean = line.split_whitespace().find_map(|word| word.strip_prefix("avg60="))?;
@@ -65,18 +63,18 @@ impl Waiting {
     }
 }
 
-/// What would be used if nothing had to wait.
+/// Estimates what the usage would be without stalls.
 pub fn wanted(used: u64, waiting_percent: f64) -> u64 {
     (used as f64 / (1.0 - waiting_percent.min(MOST_WAITING) / 100.0)) as u64
 }
 
-/// The processor time of running containers at one moment.
+/// The CPU time of all running containers at one point in time.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Sample {
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     at_ms: u64,
-    /// Nanoseconds since the start of each instance, by project and name.
+    /// CPU time since each instance started, keyed by `project/name`.
     cpu_ns: BTreeMap<String, u64>,
 }
 
@@ -90,19 +88,19 @@ impl Sample {
         Self { at_ms: at_ms.try_into().unwrap_or(u64::MAX), cpu_ns: cpu_ns.collect() }
     }
 
-    /// How long after an earlier one it was taken.
     fn since(&self, earlier: &Self) -> Duration {
         Duration::from_millis(self.at_ms.saturating_sub(earlier.at_ms))
     }
 
-    /// Thousandths of a thread that an instance used since an earlier sample; of one that was started again, as far as is known.
-    /// None if it was not in that sample.
+    /// Returns an instance's average usage in millicores since an earlier sample, or `None` if it is missing from
+    /// either sample.
     fn milli_since(&self, earlier: &Self, id: &InstanceId) -> Option<u64> {
         let key = key(id);
         let (now, before) = (self.cpu_ns.get(&key)?, earlier.cpu_ns.get(&key)?);
-        // A move starts it again, and must not make it look busier or idler than those that stayed.
+        // A restart resets the counter. Use the new value, so that a moved instance does not look busier or idler than
+        // the others.
         let used_ns = now.checked_sub(*before).unwrap_or(*now);
-        // Nanoseconds in a millisecond are millionths: their thousandth is a thousandth of a thread.
+        // Nanoseconds per millisecond are millionths of a CPU, so divide by 1000 to get millicores.
         used_ns.checked_div(self.since(earlier).as_millis().try_into().ok()?).map(|n| n.div_ceil(1000))
     }
 }
@@ -111,8 +109,8 @@ fn key(id: &InstanceId) -> String {
     format!("{}/{}", id.project, id.name)
 }
 
-/// Whether what an instance uses counts: it runs, is a container (the engines give a virtual machine a fixed size), and lacks a
-/// limit.
+/// Returns whether an instance is a running container without a CPU or memory limit. Virtual machines always have a
+/// fixed size.
 fn is_open(i: &Instance) -> bool {
     let limits = limits(&i.expanded_config, 1);
     power::is_running(i)
@@ -120,8 +118,8 @@ fn is_open(i: &Instance) -> bool {
         && (limits.memory_mib.is_none() || limits.cpu_milli.is_none())
 }
 
-/// Measures what containers without limits use, and how much their members' programs wait, where programs can be run there. A
-/// sample is kept in the folder `memory`. What cannot be measured is left out, as is everything if the policy does not use it.
+/// Measures the usage of containers without limits, and the pressure on members with shell access. Samples are cached
+/// in `cache_dir`. Values that cannot be measured are omitted, and nothing is measured unless the policy uses it.
 pub async fn measure(
     client: &Client,
     facts: &Facts,
@@ -136,7 +134,7 @@ pub async fn measure(
     let file = memory.map(|folder| folder.join(format!("{}.usage", facts.fingerprint)));
     let mut now = Sample::of(&facts.instances, facts.listed_at);
     let read = file.as_deref().map_or(Ok(None), stead_files::read_json::<Plain<Vec<Sample>>>);
-    // The samples of a newer Stead are neither used nor overwritten.
+    // Neither use nor overwrite samples written by a newer release.
     let file = file.filter(|_| !read.as_ref().is_err_and(|e| NewerFormat::find(e).is_some()));
     let Plain(mut kept) = read.ok().flatten().unwrap_or_default();
     kept.retain(|sample| (Duration::from_millis(1)..STALE).contains(&now.since(sample)));
@@ -144,7 +142,7 @@ pub async fn measure(
     if let Some(file) = file.filter(|_| kept.last().is_none_or(|last| now.since(last) >= KEPT)) {
         kept.push(now.clone());
         let kept = Plain(kept[kept.len().saturating_sub(2)..].to_vec());
-        // It only helps the next time.
+        // Best effort: the cache only improves the next measurement.
         let _ = stead_files::write_json(&file, &kept, Durability::Volatile);
     }
     let earlier = match earlier {
@@ -186,7 +184,7 @@ mod tests {
         let (before, after) = (sample(1_000, 5_000_000_000), sample(3_000, 8_000_000_000));
         assert_eq!(after.milli_since(&before, &id("c1")), Some(1500));
         assert_eq!(after.milli_since(&before, &id("c2")), None);
-        // Started again in between, and no time in between.
+        // A restart between the samples, and a zero interval.
         assert_eq!(sample(3_000, 1_000_000_000).milli_since(&before, &id("c1")), Some(500));
         assert_eq!(before.milli_since(&before, &id("c1")), None);
     }

@@ -1,41 +1,37 @@
-//! Times of day in which moves may begin.
+//! Maintenance windows: the times of day at which moves may start.
 //!
-//! Owns what `22:00-06:00` means on a clock with or without summer time. Reads no clock: functions of a moment.
+//! This module parses ranges such as `22:00-06:00` and evaluates them across daylight saving changes. The caller
+//! supplies the current time.
 
 use jiff::{Span, Zoned, civil::Time};
 use std::{fmt, str::FromStr};
 
-/// From a time of day to a later one, or to one on the next day.
+/// A daily time range, which may span midnight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
     from: Time,
-    /// Not later than `from`: on the next day.
+    /// If this is not later than `from`, the window ends on the next day.
     to: Time,
 }
 
-/// Why a text is not a window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WindowError {
-    /// It is not two times of day.
-    #[error("a window is two times of day, as in 22:00-06:00")]
+    #[error("expected a range of two times of day, such as 22:00-06:00")]
     Form,
-    /// It ends when it begins.
-    #[error("a window that ends when it begins is empty; without a window, moves begin at any time")]
+    #[error("the window starts and ends at the same time; omit it to allow moves at any time")]
     Empty,
 }
 
-/// Whether moves may begin, and until when.
+/// Whether a window is open, and until when.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Moment {
-    /// They may.
     Open {
-        /// When the window closes, with those that follow without a gap. Ask again then: in windows all around the clock
-        /// another follows.
+        /// The end of this window and of any that follow without a gap. Check again at that time, because windows may
+        /// cover the entire day.
         until: Zoned,
     },
-    /// They may not.
     Shut {
-        /// When the next window begins.
+        /// The start of the next window.
         until: Zoned,
     },
 }
@@ -64,10 +60,10 @@ impl fmt::Display for Window {
     }
 }
 
-/// Whether a moment is in one of the windows, in its time zone; none when there is no window.
+/// Evaluates `windows` at `now`, in its time zone. Returns `None` if there are no windows.
 ///
-/// A time that the clock skips in spring counts as the one that is as much later, and a time that it shows twice in autumn as
-/// the first of the two.
+/// A time that daylight saving skips is shifted forward by the length of the gap. A time that occurs twice means its
+/// first occurrence.
 pub fn at(windows: &[Window], now: &Zoned) -> Option<Moment> {
     let mut spans: Vec<(Zoned, Zoned)> = windows
         .iter()
@@ -84,12 +80,12 @@ pub fn at(windows: &[Window], now: &Zoned) -> Option<Moment> {
         }
         return Some(Moment::Open { until });
     }
-    // Windows are daily, so one begins today or tomorrow.
+    // Windows repeat daily, so the next one starts today or tomorrow.
     spans.into_iter().map(|(from, _)| from).find(|from| from > now).map(|until| Moment::Shut { until })
 }
 
 impl Window {
-    /// The window that begins so many days after the day of `now`. None at the end of the calendar.
+    /// Returns the occurrence that starts `days` after the date of `now`, or `None` if that date is out of range.
     fn on(&self, now: &Zoned, days: i32) -> Option<(Zoned, Zoned)> {
         let first = now.date().checked_add(Span::new().days(days)).ok()?;
         let last = if self.to <= self.from { first.tomorrow().ok()? } else { first };
@@ -107,7 +103,7 @@ mod tests {
     fn windows(texts: &[&str]) -> Vec<Window> {
         texts.iter().map(|t| t.parse().unwrap()).collect()
     }
-    /// "open until …", "shut until …".
+    /// Describes the window state as "open until …" or "shut until …".
     fn says(texts: &[&str], now: &str) -> String {
         match at(&windows(texts), &now.parse().unwrap()) {
             None => "no window".to_owned(),

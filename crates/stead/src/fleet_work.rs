@@ -1,4 +1,4 @@
-//! What the verbs have in common that move instances off a member and back: their arguments, the cluster's lock, and Ctrl-C.
+//! Arguments, locking and Ctrl-C handling shared by the fleet commands that move instances.
 
 use crate::{
     cli::App,
@@ -22,7 +22,7 @@ use tokio::{
     sync::watch,
 };
 
-/// Which cluster, and how its instances are moved.
+/// The cluster to work on and the options for moving its instances.
 #[derive(Debug, Args)]
 pub struct Moving {
     #[command(flatten)]
@@ -31,18 +31,18 @@ pub struct Moving {
     pub shell: ShellArgument,
     #[command(flatten)]
     policy: PolicyFile,
-    /// How many moves may run at the same time.
+    /// Maximum number of moves to run in parallel.
     #[arg(long, value_name = "N", default_value_t = 1)]
     at_once: usize,
-    /// How long an instance may take to shut down; one that takes longer is not moved.
+    /// Time allowed for an instance to shut down. An instance that takes longer is not moved.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     stop_timeout: u32,
-    /// Take the cluster's lock from a run that has ended without giving it back.
+    /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
 }
 
-/// A cluster that can be worked on.
+/// A connection to a cluster, with everything needed to move its instances.
 pub struct Work {
     pub client: Client,
     pub shell: Box<dyn Shell>,
@@ -53,11 +53,10 @@ pub struct Work {
 }
 
 impl Moving {
-    /// Connects.
     pub async fn work(&self, app: &App) -> Result<Work> {
         let policy = self.policy.read(app)?;
         let client = self.target.client(app).await?;
-        // Without a majority nothing of what follows would be answered.
+        // Fail early if the cluster has no quorum, because later requests would hang.
         self.target.answer(app, client.members()).await?;
         let limits = Limits {
             at_once: self.at_once,
@@ -70,7 +69,7 @@ impl Moving {
 }
 
 impl Work {
-    /// What the library is asked, with an aim that it replaces.
+    /// Returns a rebalance request. Evacuations and upgrades replace its goal.
     pub fn request(&self) -> Request<'_> {
         Request {
             client: &self.client,
@@ -84,7 +83,7 @@ impl Work {
         }
     }
 
-    /// Does something while no other operator does, as [`alone`].
+    /// Runs `action` under the cluster lock. See [`with_lock`].
     pub async fn alone<T>(
         &self,
         app: &App,
@@ -95,7 +94,8 @@ impl Work {
     }
 }
 
-/// Does something to a cluster while no other operator does. The first Ctrl-C asks it to stop, the second leaves it to the next run.
+/// Runs `action` under the cluster lock. The first Ctrl-C asks it to stop, and the second aborts it for the next run to
+/// resume.
 pub async fn alone<T>(
     app: &App,
     client: &Client,
@@ -107,12 +107,12 @@ pub async fn alone<T>(
     let claim = Claim { directory: &directory(app), by: &by, doing, now: Timestamp::now(), take_over };
     let lock = Lock::take(client, claim).await?;
     let (stop, stopping) = watch::channel(false);
-    let listen = |kind| signal(kind).context("cannot listen for Ctrl-C");
+    let listen = |kind| signal(kind).context("cannot install the Ctrl-C handler");
     let interrupts = [listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?];
     let done = tokio::select! {
         done = what(stopping) => done,
         () = second_ctrl_c(app, interrupts, stop) => {
-            return Err(Error::interrupted("interrupted: the next run finishes what was under way"));
+            return Err(Error::interrupted("interrupted; rerun the command to finish the work in progress"));
         }
     };
     match lock.give_back(client).await {
@@ -121,23 +121,23 @@ pub async fn alone<T>(
     }
 }
 
-/// Who runs this command, as `user@host`.
+/// Returns the current operator as `user@host`.
 pub fn operator(app: &App) -> String {
     let user = app.context.sudo_user.as_deref().unwrap_or(if app.context.is_root { "root" } else { "user" });
     format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())
 }
 
-/// Prints what happens.
+/// Returns an event sink that prints progress.
 pub fn tell(app: &App) -> impl Fn(Event) {
     |event| app.output.note(event_text(event))
 }
 
-/// The time, in this host's zone.
+/// Returns the current time in this host's time zone.
 pub fn clock() -> Zoned {
     Zoned::now()
 }
 
-/// Asks the run to stop at the first Ctrl-C or SIGTERM, and returns at the second.
+/// Sets `stop` on the first Ctrl-C or SIGTERM, and returns on the second.
 async fn second_ctrl_c(app: &App, [mut interrupt, mut terminate]: [Signal; 2], stop: watch::Sender<bool>) {
     let mut either = async || {
         tokio::select! {
@@ -146,7 +146,7 @@ async fn second_ctrl_c(app: &App, [mut interrupt, mut terminate]: [Signal; 2], s
         }
     };
     either().await;
-    app.output.note("stopping when what is under way has ended; a second Ctrl-C leaves that to the next run");
+    app.output.note("stopping after the work in progress; press Ctrl-C again to abort and leave it to the next run");
     stop.send_replace(true);
     either().await;
 }

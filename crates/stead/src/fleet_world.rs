@@ -1,4 +1,4 @@
-//! The hosts of a cluster's members, for upgrades: nodes of Stead's by their agents, others by programs that run on them.
+//! Gives upgrades access to the members' hosts: through the agent on Stead nodes, and through a shell elsewhere.
 
 use crate::{
     cli::App,
@@ -20,10 +20,10 @@ use stead_model::{
 use stead_os::chain;
 use stead_placement::snapshot::MemberName;
 
-/// How long the services of a node get to stop, in seconds.
+/// Seconds that a node's services get to stop before a reboot.
 const STOP_S: u32 = 60;
 
-/// Checks that an image exists and has the cluster's engine. Returns the engine's version in it, if that is known.
+/// Checks that an image exists and contains the cluster's engine. Returns the engine version in the image, if known.
 pub fn check_image(app: &App, target: &Target, image: &ImageName) -> Result<Option<String>> {
     let (_, manifest) = app.host.store()?.manifest(image)?;
     let has = match &target.cluster {
@@ -32,14 +32,14 @@ pub fn check_image(app: &App, target: &Target, image: &ImageName) -> Result<Opti
     };
     if manifest.engine != has {
         return Err(Error::bad_input(format!(
-            "image {image} has {}, and the cluster runs {has}",
+            "image {image} contains {}, but the cluster runs {has}",
             manifest.engine
         )));
     }
     Ok(manifest.engine_version().map(str::to_owned))
 }
 
-/// A cluster, as it was named.
+/// The hosts of the cluster selected on the command line.
 pub struct Hosts<'a> {
     pub app: &'a App,
     pub target: &'a Target,
@@ -48,7 +48,7 @@ pub struct Hosts<'a> {
 }
 
 impl Hosts<'_> {
-    /// Whether a member is still one after a reboot. Of hosts that are not Stead's that is taken for granted.
+    /// Returns whether a member keeps its state across a reboot. Hosts that are not Stead nodes are assumed to.
     async fn keeps_state(&self, member: &str) -> Result<bool> {
         let Some(cluster) = &self.target.cluster else { return Ok(true) };
         let status = remote::connect(&self.app.host, cluster, member)?.status().await?;
@@ -58,13 +58,13 @@ impl Hosts<'_> {
         Ok(has_persistent_root || status.disks.iter().any(|disk| is_kept(disk.outcome)))
     }
 
-    /// Refuses a member that a reboot would remove from its cluster.
+    /// Fails if a reboot would remove the member from its cluster.
     pub async fn must_keep_state(&self, member: &str) -> Result<()> {
         match self.keeps_state(member).await? {
             true => Ok(()),
             false => Err(Error::bad_input_hint(
-                format!("{member} has no disk for its state, so a reboot would end its membership"),
-                "give the nodes a disk of role data in the cluster file",
+                format!("{member} has no persistent disk, so a reboot would remove it from the cluster"),
+                "add a disk with the role `data` to the nodes in the cluster file",
             )),
         }
     }
@@ -74,7 +74,7 @@ impl Hosts<'_> {
         let ran = self.shell.run(member, &argv).await?;
         match ran.code {
             0 => Ok(ran.stdout),
-            code => Err(format!("{} ended with {code}: {}", argv.join(" "), ran.stderr.trim())),
+            code => Err(format!("{} exited with status {code}: {}", argv.join(" "), ran.stderr.trim())),
         }
     }
 }
@@ -111,7 +111,7 @@ impl World for Hosts<'_> {
     fn renew<'a>(&'a self, member: &'a str, image: &'a str) -> Answer<'a, ()> {
         Box::pin(async move {
             let Some(cluster) = &self.target.cluster else {
-                return Err("only nodes of Stead's boot its images".to_owned());
+                return Err("only Stead nodes can boot a Stead image".to_owned());
             };
             let renewed = async {
                 let node = remote::require_node(&self.app.host, cluster, member)?;
@@ -125,7 +125,7 @@ impl World for Hosts<'_> {
     fn renew_together<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> Answer<'a, ()> {
         Box::pin(async move {
             let Some(cluster) = &self.target.cluster else {
-                return Err("only nodes of Stead's boot its images".to_owned());
+                return Err("only Stead nodes can boot a Stead image".to_owned());
             };
             let renewed = async {
                 let nodes = members.iter().map(|m| remote::require_node(&self.app.host, cluster, &m.0));

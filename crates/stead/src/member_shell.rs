@@ -1,4 +1,5 @@
-//! How `stead fleet` runs programs on members: by the agents of a cluster of Stead's, by a command such as ssh, or here.
+//! Selects how `stead fleet` runs commands on members: through the node agents, through a command such as ssh, or
+//! locally.
 
 use crate::{
     cli::App,
@@ -13,20 +14,20 @@ use stead_incus::{Client, Endpoint};
 use stead_model::{ClusterName, EngineFacts, agent::ExecRequest};
 use stead_os::chain;
 
-/// How long a program on a member may take: `du` over a large instance on slow disks takes minutes.
+/// Timeout for a command on a member. `du` can take minutes for a large instance on slow disks.
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// A way to run programs on members.
+/// Shell access to the members.
 #[derive(Debug, Args)]
 pub struct ShellArgument {
-    /// The command that runs another one on a member, as in 'ssh root@{member}' [default: the agents of a --cluster, or this
-    /// host for its own engine]
+    /// Command prefix for running commands on a member, such as 'ssh root@{member}' [default: the node agents with
+    /// --cluster, or this host for a local engine]
     #[arg(long, value_name = "COMMAND")]
     shell: Option<String>,
 }
 
 impl ShellArgument {
-    /// The way there is.
+    /// Returns the best available shell for the cluster.
     pub async fn of(
         &self,
         app: &App,
@@ -37,7 +38,8 @@ impl ShellArgument {
             return Ok(given);
         }
         let mut here = BTreeSet::new();
-        // Any other socket may be that of a container or a node, whose files are elsewhere.
+        // Only the standard socket means that this host is the member. Another socket may belong to a container or a
+        // node.
         let is_ours =
             |socket: &Path| EngineFacts::all().any(|f| f.sockets.iter().any(|s| Path::new(s) == socket));
         if app.context.is_root
@@ -49,7 +51,7 @@ impl ShellArgument {
         Ok(Box::new(Commands { template: Vec::new(), here }))
     }
 
-    /// The way there is while the engine does not answer. A member that is this host has its name then.
+    /// Like [`Self::resolve`], for an engine that does not respond. Assumes that a local member is named `host`.
     pub fn of_silent(&self, app: &App, cluster: Option<&ClusterName>, host: &str) -> Result<Box<dyn Shell>> {
         if let Some(given) = self.given(app, cluster)? {
             return Ok(given);
@@ -58,12 +60,12 @@ impl ShellArgument {
         Ok(Box::new(Commands { template: Vec::new(), here }))
     }
 
-    /// A command, or the agents of a cluster.
+    /// Returns the shell selected by `--shell` or `--cluster`, if any.
     fn given(&self, app: &App, cluster: Option<&ClusterName>) -> Result<Option<Box<dyn Shell>>> {
         if let Some(command) = &self.shell {
             let template: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
             if !template.iter().any(|word| word.contains(MEMBER)) {
-                return Err(Error::bad_input(format!("--shell {command:?} does not contain {MEMBER}")));
+                return Err(Error::bad_input(format!("--shell {command:?} must contain the placeholder {MEMBER}")));
             }
             return Ok(Some(Box::new(Commands { template, here: BTreeSet::new() })));
         }
@@ -73,14 +75,14 @@ impl ShellArgument {
     }
 }
 
-/// The agents of a cluster's nodes.
+/// Runs commands through the agents of a cluster's nodes.
 struct Agents {
     host: Host,
     cluster: ClusterName,
 }
 
 impl Agents {
-    /// What it prints goes to a file, if there is one.
+    /// Runs a command on a node. Its stdout goes to `to` if given, and is captured otherwise.
     async fn ran(
         &self,
         node: &str,
@@ -97,7 +99,7 @@ impl Agents {
         while let Some(event) = events.next().await.map_err(|e| chain(&e))? {
             match event {
                 Event::Stdout(bytes) => match &mut to {
-                    Some(file) => file.write_all(&bytes).map_err(|e| format!("cannot write: {e}"))?,
+                    Some(file) => file.write_all(&bytes).map_err(|e| format!("cannot write the output: {e}"))?,
                     None => stdout.extend_from_slice(&bytes),
                 },
                 Event::Stderr(bytes) => stderr.extend_from_slice(&bytes),
@@ -108,7 +110,7 @@ impl Agents {
             }
         }
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let code = code.ok_or("the connection ended before the command")?;
+        let code = code.ok_or("the connection closed before the command finished")?;
         Ok(Ran { code, stdout: text(&stdout), stderr: text(&stderr) })
     }
 }
@@ -139,6 +141,6 @@ async fn in_time(
 ) -> std::result::Result<Ran, String> {
     match tokio::time::timeout(PATIENCE, ran).await {
         Ok(ran) => ran,
-        Err(_) => Err(format!("it has not ended after {} s", PATIENCE.as_secs())),
+        Err(_) => Err(format!("the command timed out after {} s", PATIENCE.as_secs())),
     }
 }

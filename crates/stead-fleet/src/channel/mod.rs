@@ -1,13 +1,13 @@
-//! Channels: aliases of images that move only when an operator says so, as `alpine/stable`.
+//! Image channels: image aliases such as `alpine/stable` that move only on an operator's command.
 //!
-//! | module | owns |
+//! | module | purpose |
 //! |---|---|
-//! | [`record`] | the versions of a channel, in the server's settings: any operator can go back from any host |
-//! | [`rebuild`](mod@rebuild) | instances that are made anew from the present version |
+//! | [`record`] | a channel's version history, stored in the server configuration so that any host can roll back |
+//! | [`rebuild`](mod@rebuild) | rebuilding instances from a channel's current image |
 //!
-//! A channel is what its alias points to: clients of every kind use it as an alias. The record is written first and
-//! the alias moves last, by one request, so that a killed run leaves the channel as it was or as it is to be. Does
-//! not own how images are copied: that is `stead-incus`.
+//! The alias is the source of truth, and any client can launch from it. The history is written first and the alias is
+//! moved last, in a single request, so an interrupted command leaves either the old or the new version in place.
+//! Copying images is left to `stead-incus`.
 
 pub mod rebuild;
 pub mod record;
@@ -31,18 +31,17 @@ use stead_model::{
 };
 use stead_placement::snapshot::InstanceId;
 
-/// The server's settings, by channel.
+/// Prefix of the server configuration keys that hold channel records.
 const RECORDS: &str = "user.stead.channel.";
-/// The owner of those settings, in errors.
+/// Names the server as the owner of a setting in error messages.
 const SERVER: &str = "the server";
-/// How often a record is written anew because somebody else has changed a setting of the server.
+/// Maximum number of attempts to move an alias that is being modified concurrently.
 const TRIES: u32 = 5;
-/// The longest name, in bytes.
 const LONGEST: usize = 100;
-/// So many digits of a fingerprint are shown, as the engines' clients do.
+/// Length of an abbreviated fingerprint, as in the `incus` and `lxc` clients.
 const DIGITS: usize = 12;
 
-/// Name of a channel, and of its alias.
+/// The name of a channel, which is also its image alias.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(transparent)]
 pub struct ChannelName(String);
@@ -55,7 +54,7 @@ impl FromStr for ChannelName {
         match begins && name.len() <= LONGEST && name.bytes().all(plain) {
             true => Ok(Self(name.to_owned())),
             false => {
-                Err("a channel's name has letters, digits, '.', '_', '-' and '/', as alpine/stable"
+                Err("a channel name may contain only letters, digits, '.', '_', '-' and '/', for example alpine/stable"
                     .to_owned())
             }
         }
@@ -67,86 +66,65 @@ impl fmt::Display for ChannelName {
     }
 }
 
-/// Why a channel cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ChannelError {
-    /// There is no such channel.
-    #[error("there is no channel {0}")]
+    #[error("channel {0} not found")]
     Unknown(ChannelName),
-    /// It has had no other version.
-    #[error("{0} has no former version")]
+    #[error("channel {0} has no previous version")]
     NoFormer(ChannelName),
-    /// There is no such image.
-    #[error("there is no image {image} on {on}")]
+    #[error("image {image} not found on {on}")]
     NoImage {
-        /// As it was asked for.
         image: String,
-        /// The server.
         on: String,
     },
-    /// The engine will delete the image.
-    #[error("image {} is only a copy that the engine made for an instance, and deletes when it is not used", short(.0))]
+    #[error("image {} is only cached, and the engine will delete it once it is unused", short(.0))]
     Cached(String),
-    /// An instance cannot be rebuilt.
-    #[error("{instance} cannot be rebuilt: {why}")]
+    #[error("cannot rebuild {instance}: {why}")]
     Unfit {
-        /// The instance.
         instance: InstanceId,
-        /// The reason.
         why: String,
     },
-    /// What an earlier run has asked for does not end.
-    #[error("the server has been busy with {0} for an hour")]
+    /// An operation started by an earlier run has not finished.
+    #[error("an operation on {0} is still running after an hour")]
     Busy(InstanceId),
-    /// An instance was not well after it was rebuilt.
-    #[error("{instance} did not run from the new image: {why}; {now}")]
+    #[error("{instance} failed to run on the new image: {why}; {now}")]
     Unwell {
-        /// The instance.
         instance: InstanceId,
-        /// What was wrong.
         why: String,
-        /// What has become of it.
+        /// The state of the instance after the rollback.
         now: String,
     },
-    /// A record in a setting of the server or of an instance is invalid, or from a newer release. It is left unchanged.
+    /// A record in the server's or an instance's configuration is invalid or was written by a newer release. It is left
+    /// unchanged.
     #[error("cannot read the setting {key} of {owner}")]
     Record {
-        /// The setting.
         key: String,
         /// The instance's name, or `the server`.
         owner: String,
-        /// Why.
         #[source]
         source: FormatError,
     },
-    /// A test instance could not be created from the new image.
-    #[error("{instance} was not rebuilt, because no test instance can be created from image {image}")]
+    #[error("{instance} was not rebuilt: cannot create a test instance from image {image}")]
     Probe {
-        /// The instance that was to be rebuilt.
         instance: InstanceId,
         /// The image's short fingerprint.
         image: String,
-        /// The engine's error.
         #[source]
         source: Box<Error>,
     },
-    /// A rebuild failed, and so did undoing it.
-    #[error("cannot return {instance} to its previous state ({why}) after its rebuild failed")]
+    /// A rebuild failed, and so did its rollback.
+    #[error("the rebuild of {instance} failed, and so did the rollback ({why})")]
     NotRestored {
-        /// The instance.
         instance: InstanceId,
-        /// Why undoing the rebuild failed.
+        /// The reason why the rollback failed.
         why: String,
-        /// Why the rebuild failed.
+        /// The reason why the rebuild failed.
         #[source]
         source: Box<ChannelError>,
     },
-    /// A request failed.
     #[error("cannot {what}")]
     Ask {
-        /// What was tried.
         what: &'static str,
-        /// Why.
         #[source]
         source: Box<Error>,
     },
@@ -167,14 +145,17 @@ impl Failure for ChannelError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Unknown(name) => Some(format!(
-                "`stead fleet channel status` lists those there are; `stead fleet channel set {name} IMAGE` makes it"
+                "list the channels with `stead fleet channel status`, or create this one with `stead fleet \
+                 channel set {name} IMAGE`"
             )),
             Self::Cached(image) => Some(format!(
-                "delete image {}, which harms no instance, and name its source instead, as images:alpine/3.21",
+                "delete image {} (existing instances are not affected) and pass its source instead, for \
+                 example images:alpine/3.21",
                 short(image)
             )),
             Self::NotRestored { .. } => Some(
-                "fix the cause and rerun the command to restore the instance; keep its copy (suffix -before), if it has one"
+                "fix the cause and rerun the command to restore the instance; do not delete its copy \
+                 (suffix -before), if there is one"
                     .into(),
             ),
             Self::Ask { source, .. } => source.hint(),
@@ -197,7 +178,7 @@ fn encode<T: Stored>(record: &T) -> String {
     format::encode(record).expect("a record has only strings, numbers and maps").to_string()
 }
 
-/// A fingerprint as people see it.
+/// Abbreviates a fingerprint for display.
 pub fn short(fingerprint: &str) -> &str {
     fingerprint.get(..DIGITS).unwrap_or(fingerprint)
 }
@@ -206,43 +187,36 @@ pub fn short(fingerprint: &str) -> &str {
 #[derive(Debug, Clone)]
 pub struct Channels<'a> {
     client: &'a Client,
-    /// The project whose instances use them.
+    /// The project whose instances use the channels.
     project: &'a str,
-    /// The project that has the images.
+    /// The project that stores the images.
     home: &'a str,
 }
 
-/// How a channel moved.
+/// The result of moving a channel to another image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Moved {
-    /// The channel.
     pub channel: ChannelName,
-    /// The image it had.
+    /// Fingerprint of the previous image.
     pub from: Option<String>,
-    /// The image it has.
+    /// Fingerprint of the new image.
     pub to: String,
 }
 
 impl<'a> Channels<'a> {
-    /// Those that instances of a project use: its own, or those of the default project, if it has no images of its own.
-    ///
-    /// # Errors
-    /// The project does not exist, or the server does not answer.
+    /// Opens the channels of `project`. A project without `features.images` uses the channels of the default project.
     pub async fn of(client: &'a Client, project: &'a str) -> Result<Self, ChannelError> {
         let has_own = project == "default"
             || client
                 .project(project)
                 .await
-                .map_err(asking("ask for the project"))?
+                .map_err(asking("get the project"))?
                 .value
                 .is("features.images");
         Ok(Self { client, project, home: if has_own { project } else { "default" } })
     }
 
-    /// The image that an alias, a fingerprint or its beginning means on this server.
-    ///
-    /// # Errors
-    /// [`ChannelError::NoImage`].
+    /// Resolves an alias, a fingerprint or a fingerprint prefix to an image on this server.
     pub async fn find(&self, image: &str) -> Result<Image, ChannelError> {
         let fingerprint = match self.alias(image).await? {
             Some(target) => target,
@@ -256,15 +230,12 @@ impl<'a> Channels<'a> {
         match self.client.image(self.home, &fingerprint).await {
             Ok(found) => Ok(found.value),
             Err(e) if e.is_not_found() => Err(missing()),
-            Err(e) => Err(asking("ask for the image")(e)),
+            Err(e) => Err(asking("get the image")(e)),
         }
     }
 
-    /// Copies an image from another cluster, if it is not here yet. It passes through `folder`. Returns its
-    /// fingerprint.
-    ///
-    /// # Errors
-    /// [`ChannelError::NoImage`]; the copy failed.
+    /// Copies an image from another cluster unless it is already present, and returns its fingerprint. The image is
+    /// staged in `dir`.
     pub async fn copy(
         &self,
         from: &Channels<'_>,
@@ -283,28 +254,20 @@ impl<'a> Channels<'a> {
         Ok(fingerprint)
     }
 
-    /// Uploads an image of a system container, if it is not here yet. Returns its fingerprint.
-    ///
-    /// # Errors
-    /// The server refuses it, or a file cannot be read.
+    /// Uploads a system container image unless it is already present, and returns its fingerprint.
     pub async fn upload(&self, metadata: &Path, rootfs: &Path) -> Result<String, ChannelError> {
         let uploaded = self.client.upload_image(self.home, metadata, Some(rootfs)).await;
         uploaded.map_err(asking("upload the image"))
     }
 
-    /// Has the server fetch an image from a public image server. Returns its fingerprint.
-    ///
-    /// # Errors
-    /// The server does not reach that one, or it has no such image.
+    /// Makes the server download an image from a public image server, and returns its fingerprint.
     pub async fn fetch(&self, server: &str, alias: &str, kind: InstanceKind) -> Result<String, ChannelError> {
         let fetched = self.client.fetch_public_image(self.home, server, alias, kind).await;
-        fetched.map_err(asking("have the server fetch the image"))
+        fetched.map_err(asking("download the image to the server"))
     }
 
-    /// Moves a channel to an image of this server, and makes the channel if there is none.
-    ///
-    /// # Errors
-    /// [`ChannelError`]; the channel is where it was.
+    /// Points a channel at an image on this server, creating the channel if needed. On failure the channel keeps its
+    /// image.
     pub async fn set(
         &self,
         channel: &ChannelName,
@@ -316,19 +279,16 @@ impl<'a> Channels<'a> {
             return Err(ChannelError::Cached(fingerprint));
         }
         let before = self.alias(&channel.0).await?;
-        // First, because it refuses a record that it cannot read.
+        // Write the record first, so that an unreadable record fails the command before anything changes.
         self.note(channel, before.as_deref(), &fingerprint, now).await?;
         self.client
             .pin_image(self.home, &fingerprint)
             .await
-            .map_err(asking("end the updates of the image"))?;
+            .map_err(asking("disable auto-update of the image"))?;
         self.point(channel, before, fingerprint).await
     }
 
-    /// Moves a channel to the version that it had before the present one.
-    ///
-    /// # Errors
-    /// [`ChannelError::Unknown`], [`ChannelError::NoFormer`], [`ChannelError::NoImage`] if it was deleted.
+    /// Moves a channel back to its previous version. Fails if there is none or its image has been deleted.
     pub async fn roll_back(&self, channel: &ChannelName) -> Result<Moved, ChannelError> {
         let now = self.target(channel).await?;
         let records = self.records().await?;
@@ -338,18 +298,11 @@ impl<'a> Channels<'a> {
         self.point(channel, Some(now), fingerprint).await
     }
 
-    /// The image of a channel.
-    ///
-    /// # Errors
-    /// [`ChannelError::Unknown`].
+    /// Returns the fingerprint of a channel's current image.
     pub async fn target(&self, channel: &ChannelName) -> Result<String, ChannelError> {
         self.alias(&channel.0).await?.ok_or_else(|| ChannelError::Unknown(channel.clone()))
     }
 
-    /// The names of all channels.
-    ///
-    /// # Errors
-    /// The server does not answer.
     pub async fn names(&self) -> Result<Vec<ChannelName>, ChannelError> {
         Ok(self.records().await?.into_keys().collect())
     }
@@ -358,7 +311,7 @@ impl<'a> Channels<'a> {
         match self.client.image_alias(self.home, name).await {
             Ok(alias) => Ok(Some(alias.value.target)),
             Err(e) if e.is_not_found() => Ok(None),
-            Err(e) => Err(asking("ask for the image's alias")(e)),
+            Err(e) => Err(asking("get the image alias")(e)),
         }
     }
 
@@ -371,17 +324,18 @@ impl<'a> Channels<'a> {
         let mut tries = 1;
         loop {
             match self.client.set_image_alias(self.home, &channel.0, &to).await {
-                // The last request of a killed run.
+                // The last request of an interrupted run may have changed the alias concurrently.
                 Err(Error::Changed { .. }) if tries < TRIES => tries += 1,
                 moved => {
-                    moved.map_err(asking("move the channel's alias"))?;
+                    moved.map_err(asking("update the channel's alias"))?;
                     return Ok(Moved { channel: channel.clone(), from, to });
                 }
             }
         }
     }
 
-    /// The setting of a channel's record. Names of projects have no colon.
+    /// Returns the configuration key of a channel's record. The key is unambiguous because project names contain no
+    /// colon.
     fn setting(&self, channel: &str) -> String {
         match self.home {
             "default" => format!("{RECORDS}{channel}"),
@@ -390,7 +344,7 @@ impl<'a> Channels<'a> {
     }
 
     async fn records(&self) -> Result<BTreeMap<ChannelName, Record>, ChannelError> {
-        let server = self.client.server().await.map_err(asking("ask for the channels' records"))?.value;
+        let server = self.client.server().await.map_err(asking("get the channel records"))?.value;
         let beginning = self.setting("");
         let mut records = BTreeMap::new();
         for key in server.config.keys() {
@@ -402,7 +356,7 @@ impl<'a> Channels<'a> {
         Ok(records)
     }
 
-    /// Writes down that a channel is about to move.
+    /// Adds the new version to the channel's record. Must be called before the alias moves.
     async fn note(
         &self,
         channel: &ChannelName,
@@ -424,52 +378,44 @@ impl<'a> Channels<'a> {
     }
 }
 
-/// A channel.
+/// The state of one channel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Channel {
-    /// Its name.
     pub name: ChannelName,
-    /// Its image; none if somebody deleted it or the alias.
+    /// Fingerprint of the current image, or `None` if the image or the alias has been deleted.
     pub image: Option<String>,
-    /// Since when it is one of the channel's.
+    /// Time at which the current image was added to the channel.
     pub since: Option<Timestamp>,
-    /// The image before it.
+    /// Fingerprint of the previous image.
     pub former: Option<String>,
 }
 
-/// An instance that was made from a channel's image.
+/// An instance that was created from one of a channel's images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Follower {
-    /// The instance.
     pub instance: InstanceId,
-    /// Its channel.
     pub channel: ChannelName,
-    /// The image that it was made from.
+    /// Fingerprint of the instance's base image.
     pub image: String,
-    /// How that compares with the channel's present one.
+    /// How the base image compares with the channel's current image.
     pub lag: Lag,
-    /// Whether it says that it may be rebuilt.
+    /// Whether the instance has opted in to rebuilds with `user.stead.rebuild`.
     pub may_be_rebuilt: bool,
 }
 
-/// All channels of a project, and who runs which version.
+/// A project's channels and the instances that follow them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Status {
-    /// The channels.
     pub channels: Vec<Channel>,
-    /// The instances that follow one.
     pub followers: Vec<Follower>,
 }
 
 impl Channels<'_> {
-    /// All of them, with their followers.
-    ///
-    /// # Errors
-    /// The server does not answer.
+    /// Lists all channels and the instances that follow them.
     pub async fn status(&self) -> Result<Status, ChannelError> {
         let records = self.records().await?;
         let aliases =
-            self.client.image_aliases(self.home).await.map_err(asking("ask for the images' aliases"))?;
+            self.client.image_aliases(self.home).await.map_err(asking("list the image aliases"))?;
         let channels = records.iter().map(|(name, record)| {
             let image = aliases.iter().find(|alias| alias.name == name.0).map(|alias| alias.target.clone());
             let version = |of: &dyn Fn(&str) -> Option<Version>| image.as_deref().and_then(of);
@@ -488,12 +434,14 @@ impl Channels<'_> {
 
     async fn instances(&self) -> Result<Vec<Instance>, ChannelError> {
         let listed = self.client.list_instances(Scope::Project(self.project), Detail::State, None).await;
-        listed.map_err(asking("ask for the project's instances"))
+        listed.map_err(asking("list the project's instances"))
     }
 }
 
-/// Which channel an instance follows: that which it names, else that whose image it has, and of several the one in
-/// which it is least behind. An engine does not keep the alias that an instance was made from.
+/// Determines which channel an instance follows, because the engines do not record the alias it was launched from.
+///
+/// `user.stead.channel` takes precedence. Otherwise the instance follows the channel that contains its base image, or
+/// if there are several, the channel in which that image is most recent.
 fn follower(
     instance: &Instance,
     channels: &[Channel],
@@ -517,7 +465,7 @@ fn follower(
     })
 }
 
-/// Whether an instance says that nothing on its root disk is to be kept. Anything but a clear yes is a no.
+/// Returns whether the instance has marked its root disk as disposable. Unknown values count as false.
 fn may_be_rebuilt(instance: &Instance) -> bool {
     matches!(instance.expanded_config.get(REBUILD).map(String::as_str), Some("true" | "1" | "yes" | "on"))
 }
@@ -536,7 +484,8 @@ mod tests {
         }
     }
 
-    /// After a promotion from testing to stable, who came from stable is not behind because testing went on.
+    /// After a promotion from testing to stable, an instance launched from stable must not fall behind when testing
+    /// advances.
     #[test]
     fn an_instance_follows_the_channel_that_it_is_least_behind() {
         let name = |name: &str| name.parse::<ChannelName>().unwrap();

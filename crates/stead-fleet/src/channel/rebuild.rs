@@ -1,10 +1,8 @@
-//! Instances made anew from the present version of their channel, one after the other.
+//! Rebuilds instances from their channel's current image, one at a time.
 //!
-//! Only those that say that their root disk holds no data (`user.stead.rebuild`); and even of these a copy is kept
-//! until they run again. Where a rebuild is, the instance's own settings say ([`Note`]): a killed run is gone on with
-//! by the next one, from any host.
-//!
-//! Owns which instances are fit, and the steps. Does not own which version is the present one.
+//! Only instances that set `user.stead.rebuild` are rebuilt, and a copy of each is kept until it runs again. Progress
+//! is stored in the instance's configuration ([`RebuildRecord`]), so an interrupted rebuild can be resumed from any
+//! host.
 
 mod copy;
 
@@ -27,34 +25,30 @@ use stead_model::format::{Format, Stored};
 use stead_placement::snapshot::InstanceId;
 use tokio::sync::watch;
 
-/// The instance's setting that says where its rebuild is.
+/// The instance configuration key that holds the [`RebuildRecord`].
 const NOTE: &str = "user.stead.rebuilding";
-/// How long a shutdown is awaited after its timeout.
+/// Additional time to wait for a shutdown after its timeout has expired.
 const LATE_STOP: Duration = Duration::from_secs(20);
-/// The setting by which a copy is known as one.
+/// The configuration key that marks a helper instance. Its value is the name of the original.
 pub(super) const COPY_OF: &str = "user.stead.copy-of";
-/// The longest name of an instance.
 const LONGEST: usize = 63;
-/// How long the server may be busy with what a killed run has asked for: it may copy a large root disk.
+/// Time to wait for operations started by an interrupted run. They may be copying a large root disk.
 const BUSY: Duration = Duration::from_secs(3600);
-/// How long an instance may take to have an address again, if it had one.
+/// Time allowed for an instance to start and, if it had an address before, to get one again.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long an engine may be unable to report on an instance whose init has ended.
+/// Time for which the engine may fail to report the state of an instance whose init has exited.
 const DYING: Duration = Duration::from_secs(10);
-/// Pause between two looks at it.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// Where a rebuild is.
+/// The progress of one instance's rebuild.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Note {
-    /// The image that the instance had.
+    /// Fingerprint of the image before the rebuild.
     from: String,
-    /// The channel whose image it gets.
     channel: String,
-    /// Whether it ran.
+    /// Whether the instance was running before the rebuild.
     ran: bool,
-    /// Whether it had an address.
     had_address: bool,
     /// Whether the copy is complete and the root disk may be damaged. While this is set, the copy is never replaced.
     copied: bool,
@@ -70,65 +64,62 @@ impl Note {
     }
 }
 
-/// What is rebuilt from what.
+/// The instances to rebuild and the image to rebuild them from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Plan {
-    /// The channel.
     pub channel: ChannelName,
-    /// Its present image.
+    /// Fingerprint of the channel's current image.
     pub image: String,
-    /// The instances, in this order.
+    /// The instances, in rebuild order.
     pub instances: Vec<InstanceId>,
-    /// Those that have an older image and stay as they are, and why.
+    /// Outdated instances that will not be rebuilt, each with the reason.
     pub staying: Vec<(InstanceId, String)>,
 }
 
-/// How long things may and must take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pace {
-    /// How long an instance may take to shut down.
+    /// Time allowed for an instance to shut down.
     pub stop_timeout: Duration,
-    /// How long it must run from its new image before it counts as well.
+    /// Time for which a rebuilt instance must keep running to count as healthy.
     pub settle: Duration,
 }
 
-/// What happens.
+/// Progress of a rebuild.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// An instance is being rebuilt.
     Begins(InstanceId),
-    /// It is being restored from its copy, after a failed or interrupted rebuild.
+    /// The instance is being restored from its copy after a failed or interrupted rebuild.
     Restores(InstanceId),
-    /// It runs from the new image, or is stopped as it was.
+    /// The instance has the new image and is back in its original power state.
     Done(InstanceId),
 }
 
-/// Why an instance is not rebuilt from an image; none if it may be.
+/// Returns the reason why `instance` cannot be rebuilt from `image`, if there is one.
 fn unfit(instance: &Instance, image: &Image) -> Option<String> {
     let snapshots = instance.snapshots.as_ref().map_or(0, Vec::len);
     let differs = |ours: &str, images: &str| !images.is_empty() && ours != images;
     if !may_be_rebuilt(instance) {
-        Some("its root disk may hold data; user.stead.rebuild=true says that it holds none".to_owned())
+        Some("its root disk may hold data; set user.stead.rebuild=true if the disk is disposable".to_owned())
     } else if instance.ephemeral {
-        Some("it is ephemeral: its stop would delete it".to_owned())
+        Some("it is ephemeral, so stopping it would delete it".to_owned())
     } else if stead_model::instance::protects(instance.setting("security.protection.delete")) {
-        Some("security.protection.delete is set on it".to_owned())
+        Some("it has security.protection.delete set".to_owned())
     } else if snapshots > 0 {
         Some(format!(
-            "it has {snapshots} snapshots, and the engine does not rebuild instances with snapshots"
+            "it has {snapshots} snapshots, and the engine cannot rebuild an instance with snapshots"
         ))
     } else if let Some(why) = lost_by_deletion(instance) {
         Some(why)
     } else if differs(&instance.kind, &image.kind) {
-        Some(format!("it is a {}, and the image is for a {}", instance.kind, image.kind))
+        Some(format!("it is a {}, but the image is for a {}", instance.kind, image.kind))
     } else if differs(&instance.architecture, &image.architecture) {
-        Some(format!("it is for {}, and the image for {}", instance.architecture, image.architecture))
+        Some(format!("its architecture is {}, but the image is for {}", instance.architecture, image.architecture))
     } else {
         None
     }
 }
 
-/// What would be deleted together with an instance, and is not in its copy. Undoing a failed rebuild deletes the instance.
+/// Describes data that the instance's copy would not preserve. A rollback deletes the instance, and with it this data.
 fn lost_by_deletion(instance: &Instance) -> Option<String> {
     let is_dependent = |(_, device): &(_, &stead_incus::types::Config)| {
         device
@@ -143,10 +134,9 @@ fn lost_by_deletion(instance: &Instance) -> Option<String> {
         .filter(is_dependent)
         .map(|(name, _)| format!("dependent disk {name}"));
     let all: Vec<String> = snapshots.chain(backups).chain(volumes).collect();
-    (!all.is_empty()).then(|| format!("undoing a failed rebuild would delete its {}", all.join(", ")))
+    (!all.is_empty()).then(|| format!("rolling back a failed rebuild would delete its {}", all.join(", ")))
 }
 
-/// The name of an instance's copy.
 fn name_of_copy(name: &str) -> String {
     helper_name(name, "-before")
 }
@@ -157,10 +147,10 @@ fn helper_name(name: &str, suffix: &str) -> String {
 }
 
 impl Channels<'_> {
-    /// The rebuild of these instances, or of all that follow a channel and have an older image of it.
+    /// Plans a rebuild of the named instances, or of all outdated followers of the channel if `names` is empty.
     ///
     /// # Errors
-    /// [`ChannelError::Unknown`]; [`ChannelError::Unfit`] for an instance that was named.
+    /// Fails if the channel does not exist or a named instance cannot be rebuilt.
     pub async fn plan_rebuild(&self, channel: &ChannelName, names: &[String]) -> Result<Plan, ChannelError> {
         let image = self.find(&self.target(channel).await?).await?;
         let followers = self.status().await?.followers;
@@ -175,7 +165,7 @@ impl Channels<'_> {
         let all = self.instances().await?;
         let images = self.client.images(self.home).await.map_err(asking("list the images"))?;
         let exists = |name: &String| all.iter().any(|i| i.name == *name);
-        // An interrupted restore may have deleted the instance and not yet created it again.
+        // An interrupted restore may have deleted the instance without recreating it yet.
         for copy in &all {
             let Some((name, note)) = copy::restore_in_progress(copy)?.filter(|(name, _)| !exists(name))
             else {
@@ -190,7 +180,7 @@ impl Channels<'_> {
             names.iter().find(|name| !exists(name) && !plan.instances.iter().any(|id| id.name == **name));
         if let Some(name) = missing {
             let instance = InstanceId { project: self.project.to_owned(), name: name.clone() };
-            return Err(ChannelError::Unfit { instance, why: "there is no such instance".to_owned() });
+            return Err(ChannelError::Unfit { instance, why: "the instance does not exist".to_owned() });
         }
         for i in &all {
             let (id, is_named) = (id_of(i), names.contains(&i.name));
@@ -203,7 +193,7 @@ impl Channels<'_> {
             {
                 continue;
             }
-            // One of a rebuild that failed may be all that is left of something.
+            // Never overwrite a copy left by a failed rebuild: it may hold the only remaining data.
             let is_taken = |other: &&Instance| {
                 let is_helper = other.config.get(COPY_OF) == Some(&i.name);
                 other.name == name_of_copy(&i.name) && !(is_at_work && is_helper)
@@ -212,13 +202,14 @@ impl Channels<'_> {
             let why = unfit(i, &image).or_else(|| {
                 let other = &all.iter().find(is_taken)?.name;
                 Some(format!(
-                    "there is an instance {other} already, and the rebuild needs that name: rename it"
+                    "the rebuild needs the name {other}, which another instance uses; rename that instance"
                 ))
             });
             let has_way_back = images.iter().any(|image| Some(&image.fingerprint) == base);
             let why = why.or_else(|| {
                 (power::is_running(i) && !is_at_work && !has_way_back).then(|| {
-                    "its image was deleted, so there is no way back if it does not run from the new one: stop it to rebuild it all the same"
+                    "its original image was deleted, so a failed rebuild could not be rolled back; stop \
+                     the instance to rebuild it anyway"
                         .to_owned()
                 })
             });
@@ -231,11 +222,9 @@ impl Channels<'_> {
         Ok(plan)
     }
 
-    /// Carries out a plan, one instance after the other; ends with the first that is not well. Between two instances
-    /// it can be stopped. Returns those that are left.
+    /// Rebuilds the planned instances in order and aborts at the first failure. Running the same plan again resumes it.
     ///
-    /// # Errors
-    /// [`ChannelError::Unwell`]; a request failed. The same command goes on.
+    /// `stop` is checked between instances. Returns the instances that were skipped because of it.
     pub async fn rebuild(
         &self,
         plan: &Plan,
@@ -256,7 +245,6 @@ impl Channels<'_> {
     }
 }
 
-/// The rebuild of one instance.
 struct Work<'a> {
     client: &'a Client,
     id: &'a InstanceId,
@@ -287,17 +275,17 @@ impl Work<'_> {
             && let Err(why) = self.start(&note).await
         {
             let now = match self.go_back(&mut note).await {
-                Ok(()) => format!("it runs from {} again", short(&note.from)),
-                Err(why) => format!("nor does it run from {} now: {why}", short(&note.from)),
+                Ok(()) => format!("it is running on {} again", short(&note.from)),
+                Err(why) => format!("it also fails to run on its previous image {}: {why}", short(&note.from)),
             };
-            let now = format!("{now}, and {} is as it was before", name_of_copy(&self.id.name));
+            let now = format!("{now}; its original state is preserved in {}", name_of_copy(&self.id.name));
             return Err(ChannelError::Unwell { instance: self.id.clone(), why, now });
         }
         self.finish(&mut note).await
     }
 
-    /// Returns the note of an interrupted rebuild. If that rebuild may have damaged the root disk, restores it first:
-    /// the API does not report whether a stopped instance's disk is complete.
+    /// Returns the record of an interrupted rebuild. If that rebuild may have damaged the root disk, restores the
+    /// instance first, because the API does not report whether a stopped instance's disk is complete.
     async fn resume(&self) -> Result<Option<Note>, ChannelError> {
         let copy = self.find_helper(&name_of_copy(&self.id.name)).await?;
         let now = self.find(&self.id.name).await?;
@@ -316,7 +304,7 @@ impl Work<'_> {
         Ok(Some(note))
     }
 
-    /// Proves the image, stops and copies the instance, and only then replaces its root disk.
+    /// Tests the image, stops and copies the instance, and only then replaces its root disk.
     async fn replace_root(&self, now: &Instance, image: &str, note: &mut Note) -> Result<(), ChannelError> {
         self.client.require(Feature::Rebuild).await.map_err(asking("rebuild the instance"))?;
         self.probe(now, image).await?;
@@ -332,8 +320,8 @@ impl Work<'_> {
         self.make_of(image).await.map_err(asking("rebuild the instance"))
     }
 
-    /// Shuts the instance down. The guest continues a shutdown that has timed out, so this waits a little longer before it
-    /// fails: [`Work::undo`] can then start the instance again.
+    /// Shuts the instance down. The guest keeps shutting down after a timeout, so this waits a little longer before
+    /// failing, which lets [`InstanceRebuild::undo`] start the instance again.
     async fn stop(&self, now: &Instance) -> Result<(), ChannelError> {
         let InstanceId { project, name } = self.id;
         let set = |action| self.client.set_instance_state(project, name, action, self.pace.stop_timeout);
@@ -348,7 +336,7 @@ impl Work<'_> {
         Err(asking("stop the instance")(error))
     }
 
-    /// Returns the instance to its state before the rebuild, after `error`. Returns the error to report.
+    /// Rolls the instance back after `error` and returns the error to report.
     async fn undo(&self, note: &mut Note, error: ChannelError) -> ChannelError {
         let undone = async {
             let text = |e: ChannelError| stead_os::chain(&e);
@@ -370,7 +358,8 @@ impl Work<'_> {
         }
     }
 
-    /// Deletes the copy of an intact instance. The note is updated first, so that a partly deleted copy is never restored.
+    /// Deletes the copy of an intact instance. The record is updated first, so that a partly deleted copy is never
+    /// restored.
     async fn finish(&self, note: &mut Note) -> Result<(), ChannelError> {
         note.copied = false;
         self.note(Some(note)).await?;
@@ -378,7 +367,7 @@ impl Work<'_> {
         self.note(None).await
     }
 
-    /// Waits until the server has ended what a killed run has asked for.
+    /// Waits for operations that an interrupted run started on the instance or its helpers.
     async fn is_free(&self) -> Result<(), ChannelError> {
         let InstanceId { project, name } = self.id;
         let began = Instant::now();
@@ -390,7 +379,7 @@ impl Work<'_> {
             }
             Ok::<_, Error>(false)
         };
-        while at_work().await.map_err(asking("ask the server for its operations"))? {
+        while at_work().await.map_err(asking("list the server's operations"))? {
             if began.elapsed() > BUSY {
                 return Err(ChannelError::Busy(self.id.clone()));
             }
@@ -403,9 +392,9 @@ impl Work<'_> {
         let began = Instant::now();
         loop {
             match self.client.instance_full(&self.id.project, &self.id.name).await {
-                // Engines answer "Invalid PID" while a container is dying.
+                // The engines report "Invalid PID" while a container is exiting.
                 Err(e) if e.code() == Some(500) && began.elapsed() < DYING => tokio::time::sleep(LOOK).await,
-                found => return found.map_err(asking("ask for the instance")),
+                found => return found.map_err(asking("get the instance")),
             }
         }
     }
@@ -419,7 +408,7 @@ impl Work<'_> {
         self.client.rebuild_instance(project, name, &InstanceSource::Fingerprint(image.to_owned())).await
     }
 
-    /// Starts the instance, and waits until it is well.
+    /// Starts the instance and waits until it is healthy.
     async fn start(&self, note: &Note) -> Result<(), String> {
         let InstanceId { project, name } = self.id;
         let state = async || {
@@ -435,7 +424,7 @@ impl Work<'_> {
             let (runs, has_address) = state().await?;
             let is_ready = has_address || !note.had_address;
             match runs {
-                false => return Err("it has stopped again".to_owned()),
+                false => return Err("it stopped right after starting".to_owned()),
                 true if is_ready && began.elapsed() >= self.pace.settle => return Ok(()),
                 true if began.elapsed() >= PATIENCE => {
                     return Err(format!("it has no address after {} s", PATIENCE.as_secs()));
@@ -445,7 +434,7 @@ impl Work<'_> {
         }
     }
 
-    /// Has the instance run from its old image, or else from its copy. The copy stays.
+    /// Starts the instance from its old image, or from its copy if that fails. The copy is kept.
     async fn go_back(&self, note: &mut Note) -> Result<(), String> {
         let now = self.look().await.map_err(|e| stead_os::chain(&e))?;
         if power::is_running(&now) {
@@ -461,10 +450,10 @@ impl Work<'_> {
         self.note(None).await.map_err(|e| stead_os::chain(&e))
     }
 
-    /// Writes where the rebuild is into the instance's settings, or that it is nowhere.
+    /// Stores the rebuild record in the instance's configuration, or removes it if `None`.
     async fn note(&self, note: Option<&Note>) -> Result<(), ChannelError> {
         let written = self.set_key(&self.id.name, NOTE, note.map(encode)).await;
-        written.map_err(asking("note the rebuild in the instance's settings"))
+        written.map_err(asking("save the rebuild record in the instance's configuration"))
     }
 
     /// Sets or removes one setting of an instance in the project.
@@ -507,7 +496,7 @@ mod tests {
         assert!(why(|i| i.snapshots = Some(vec![Default::default()])).contains("1 snapshots"));
         assert!(why(|i| i.backups = Some(vec![Default::default()])).contains("would delete its backup"));
         assert!(why(|i| i.kind = "virtual-machine".into()).contains("the image is for a container"));
-        assert!(why(|i| i.architecture = "aarch64".into()).contains("it is for aarch64"));
+        assert!(why(|i| i.architecture = "aarch64".into()).contains("its architecture is aarch64"));
     }
 
     #[test]

@@ -1,30 +1,28 @@
-//! The versions that a channel had, and which of them instances run.
+//! The version history of a channel. This module does no I/O.
 //!
-//! Owns the record that the cluster keeps, and its rules. Where the channel is, only its alias says: the record helps
-//! to go back from there. Functions without effects.
+//! The alias alone determines a channel's current version. The history is used for rollbacks and to find outdated
+//! instances.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use stead_model::format::{Format, Stored};
 
-/// Older versions are forgotten: each is 100 bytes in the server's settings, which every client reads.
+/// Number of versions to keep. Each adds 100 bytes to the server configuration, which every client reads.
 const MOST: usize = 30;
 
-/// One version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Version {
-    /// The image's fingerprint.
     pub image: String,
-    /// Since when it is one of the channel's.
+    /// Time at which the image was added to the channel.
     pub since: Timestamp,
 }
 
-/// What a cluster remembers of a channel.
+/// A channel's history, as stored in the server configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Record {
-    /// Its versions, the oldest first. After the present one may be some that were rolled back, or never came to be.
+    /// Versions, oldest first. Entries after the current version were rolled back or belong to an interrupted `set`.
     versions: Vec<Version>,
     /// Versions that were rolled back before another one was set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -35,31 +33,31 @@ impl Stored for Record {
     const FORMAT: Format = Format::implicit("channel record");
 }
 
-/// How an instance's image compares with its channel's.
+/// How an instance's base image compares with its channel's current image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Lag {
-    /// It is the same.
+    /// The instance has the current image.
     None,
-    /// It is older by so many versions.
+    /// The image is this many versions older.
     Behind(usize),
-    /// It was rolled back.
+    /// The image was rolled back.
     Withdrawn,
-    /// It never was one of the channel's, as far as is known.
+    /// The image is not in the channel's history.
     Foreign,
 }
 
 impl Record {
-    /// With another image as the present version, after the one that the alias points to now.
+    /// Returns the record with `image` appended after `current`, the image that the alias points to.
     #[must_use]
     pub fn set(&self, now: Option<&str>, image: &str, at: Timestamp) -> Self {
         let mut next = self.clone();
         let version = |image: &str| Version { image: image.to_owned(), since: at };
         if let Some(now) = now {
             match next.position(now) {
-                // What came after it is not to be gone back to.
+                // A later rollback must not return to versions that were already rolled back.
                 Some(n) => next.withdrawn.extend(next.versions.drain(n + 1..).map(|v| v.image)),
-                // Somebody else has pointed the alias there.
+                // The alias was moved outside Stead.
                 None => next.versions.push(version(now)),
             }
         }
@@ -74,17 +72,16 @@ impl Record {
         next
     }
 
-    /// The version before this one.
+    /// Returns the version that precedes `current`.
     pub fn former(&self, now: &str) -> Option<&Version> {
         self.versions.get(self.position(now)?.checked_sub(1)?)
     }
 
-    /// This version.
     pub fn version(&self, image: &str) -> Option<&Version> {
         self.versions.get(self.position(image)?)
     }
 
-    /// How an image compares with the present one.
+    /// Compares `image` with the channel's current image.
     pub fn lag(&self, now: &str, image: &str) -> Lag {
         match (self.position(now), self.position(image)) {
             _ if now == image => Lag::None,
@@ -119,11 +116,11 @@ mod tests {
             (r.lag("c", "a"), r.lag("c", "c"), r.lag("b", "c")),
             (Lag::Behind(2), Lag::None, Lag::Withdrawn)
         );
-        // Back at b, something new: c is not gone back to, but instances that run it are known.
+        // Set a new image after rolling back to b. Rollbacks skip c, but instances on c are still recognized.
         let r = r.set(Some("b"), "d", AT);
         assert_eq!((former(&r, "d"), r.lag("d", "c")), (Some("b".into()), Lag::Withdrawn));
         assert_eq!(r.lag("d", "x"), Lag::Foreign);
-        // An old version is set again.
+        // Set an old version again.
         let r = r.set(Some("d"), "a", AT);
         assert_eq!((former(&r, "a"), former(&r, "b")), (Some("d".into()), None));
     }
@@ -131,13 +128,13 @@ mod tests {
     #[derive(Debug, Clone)]
     enum Act {
         Set(u8),
-        /// Killed before the alias moved.
+        /// A `set` that was interrupted before the alias moved.
         HalfSet(u8),
         Back,
     }
 
     proptest! {
-        /// `rollback` undoes `set`, whatever happened before and whatever runs were killed.
+        /// `rollback` undoes `set` after any sequence of commands, including interrupted ones.
         #[test]
         fn going_back_undoes(acts in prop::collection::vec(
             prop_oneof![(0u8..6).prop_map(Act::Set), (0u8..6).prop_map(Act::HalfSet), Just(Act::Back)], 0..40)) {
@@ -164,7 +161,7 @@ mod tests {
                 let count = images.len();
                 images.sort();
                 images.dedup();
-                prop_assert_eq!(images.len(), count, "twice in {:?}", record);
+                prop_assert_eq!(images.len(), count, "duplicate image in {:?}", record);
             }
         }
     }

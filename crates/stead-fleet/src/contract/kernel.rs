@@ -1,6 +1,6 @@
-//! What the kernel under a member has, and whether that member may change it.
+//! Reads the sysctls and modules of a member's kernel, and whether the member is allowed to change them.
 //!
-//! Owns the question, which is a script, and how its answer is read. Does not own what a kernel should have.
+//! A shell script collects the data on the member; this module parses its output.
 
 use super::needs::{Contract, Key, Needs, Want, numbers};
 use crate::shell::Shell;
@@ -14,61 +14,57 @@ use stead_model::contract::{Given, MODULES, PARAMETERS, is_ours, modules, parame
 use stead_model::format::{self, Format, FormatError, Stored};
 use stead_placement::snapshot::Bar;
 
-/// The member's setting in which [`Kernel::for_good`] is kept for whoever cannot run programs there.
+/// The member configuration key that caches [`Kernel::fixed_limits`] for clients without shell access to the member.
 pub const NOTE: &str = "user.stead.kernel";
 
 const LOOK: &str = include_str!("look.sh");
-/// Files on hosts that are not Stead's. Distributions number their own defaults lower, administrators' files are
-/// mostly 99.
+/// Path on hosts that are not Stead nodes. Distributions use lower numbers for their defaults, and administrators
+/// mostly use 99.
 const HOST_PARAMETERS: &str = "/etc/sysctl.d/60-stead.conf";
 const HOST_MODULES: &str = "/etc/modules-load.d/stead.conf";
-/// Read by sysctl(8) after all of the files in folders.
+/// sysctl(8) reads this file after all `sysctl.d` directories.
 const LAST: &str = "/etc/sysctl.conf";
 
-/// A parameter.
+/// The current state of a sysctl.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Parameter {
-    /// Its value.
     pub value: String,
-    /// Whether the member can change it. In a container it is the host's.
+    /// Whether the member can change the value. In a container, the value belongs to the host.
     pub is_free: bool,
 }
 
-/// Whether the kernel has a module.
+/// The availability of a kernel module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Module {
-    /// For good.
     BuiltIn,
-    /// Now.
     Loaded,
-    /// It can be loaded.
+    /// Not loaded, but can be loaded.
     Available,
-    /// Nor can it be loaded.
+    /// Not loaded, and cannot be loaded.
     Missing,
 }
 
-/// The kernel under a member, as far as it was asked.
+/// The queried parts of a member's kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Kernel {
-    /// Parameters; those that were asked for and are absent do not exist.
+    /// The queried sysctls that exist.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<Key, Parameter>,
-    /// Modules.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub modules: BTreeMap<String, Module>,
-    /// What was asked for and does not exist.
+    /// The queried sysctls that do not exist.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unknown: BTreeSet<Key>,
-    /// Whether it is the member's own, and not that of a host around it.
+    /// Whether the member has its own kernel rather than sharing a host's.
     #[serde(default)]
     pub is_own: bool,
-    /// The files there that say what it is given.
+    /// The files in which Stead persists sysctls and modules on the member.
     #[serde(skip)]
     pub files: Files,
-    /// What other files give parameters at a boot, after ours: the file, and the value.
+    /// Values that other files set at boot after Stead's file is read, as (file, value).
     #[serde(skip)]
     pub others: BTreeMap<Key, (String, String)>,
 }
@@ -77,22 +73,18 @@ impl Stored for Kernel {
     const FORMAT: Format = Format::implicit("kernel record");
 }
 
-/// The files in which a host keeps what its kernel is given at a boot.
+/// The files that make sysctls and modules persistent on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Files {
-    /// Path of the file of parameters.
     pub parameters_path: String,
-    /// Its parameters.
     pub parameters: BTreeMap<Key, Given>,
-    /// Path of the file of modules.
     pub modules_path: String,
-    /// Its modules.
     pub modules: BTreeSet<String>,
-    /// One of the two that somebody else wrote.
+    /// The path of either file if it exists but was not written by Stead.
     pub foreign: Option<String>,
 }
 
-/// What is asked for.
+/// The sysctls and modules to query.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Question {
     parameters: BTreeSet<Key>,
@@ -100,7 +92,7 @@ pub struct Question {
 }
 
 impl Question {
-    /// Whatever these need.
+    /// Builds a query for everything in these requirements.
     pub fn about<'a>(all: impl IntoIterator<Item = &'a Needs>) -> Self {
         let mut question = Self::default();
         for needs in all {
@@ -109,18 +101,17 @@ impl Question {
         }
         question
     }
-    /// With whatever is in a contract.
+    /// Adds everything that the cluster requires.
     #[must_use]
     pub fn and(mut self, contract: &Contract) -> Self {
         self.parameters.extend(contract.parameters.keys().cloned());
         self.modules.extend(contract.modules.keys().cloned());
         self
     }
-    /// Whether there is nothing to ask.
     pub fn is_empty(&self) -> bool {
         self.parameters.is_empty() && self.modules.is_empty()
     }
-    /// The argument vector of the question; `directory` is the engine's.
+    /// Returns the command that runs the query. `directory` is the engine's state directory.
     fn argv(&self, directory: &str) -> Vec<String> {
         let words = ["sh", "-c", LOOK, "sh", directory].map(str::to_owned).into_iter();
         let parameters = self.parameters.iter().map(|key| format!("p:{}", key.path()));
@@ -129,10 +120,7 @@ impl Question {
 }
 
 impl Kernel {
-    /// Asks a member.
-    ///
-    /// # Errors
-    /// It could not be asked, in words.
+    /// Runs the query on a member.
     pub async fn look(
         shell: &dyn Shell,
         member: &str,
@@ -142,11 +130,11 @@ impl Kernel {
         let ran = shell.run(member, &question.argv(directory)).await?;
         match ran.code {
             0 => Ok(Self::read(&ran.stdout, directory, question)),
-            code => Err(format!("its shell ended with {code}: {}", ran.stderr.trim())),
+            code => Err(format!("the kernel query exited with status {code}: {}", ran.stderr.trim())),
         }
     }
 
-    /// Reads the answer of the script.
+    /// Parses the output of the query script.
     fn read(answer: &str, directory: &str, question: &Question) -> Self {
         let mut kernel = Self::default();
         let (mut own_parameters, mut own_modules) = (String::new(), String::new());
@@ -215,7 +203,7 @@ impl Kernel {
         kernel
     }
 
-    /// Why an instance with these needs cannot have them here, whatever is set.
+    /// Returns the constraint that rules out this member for an instance with these requirements, even after `apply`.
     pub fn bar(&self, needs: &Needs) -> Option<Bar> {
         let parameter = needs.parameters.iter().find_map(|(key, want)| {
             let why = self.obstacle(key, want)?;
@@ -228,21 +216,22 @@ impl Kernel {
         parameter.or_else(module)
     }
 
-    /// Why a parameter cannot be as it is wanted; none if it is, can be, or was not asked for.
+    /// Returns the reason why a sysctl cannot get the required value. Returns `None` if it can, or if it was not
+    /// queried.
     pub fn obstacle(&self, key: &Key, want: &Want) -> Option<String> {
         if self.unknown.contains(key) {
-            return Some("there is no such parameter".to_owned());
+            return Some("the parameter does not exist".to_owned());
         }
         let Parameter { value, is_free } = self.parameters.get(key)?;
         let now = numbers(value);
         match now.as_ref().and_then(|now| want.new_value(now)) {
-            None => Some(format!("it has {value:?}")),
+            None => Some(format!("its current value is {value:?}")),
             Some(new) if *is_free || now.as_ref() == Some(&new) => None,
-            Some(_) => Some(format!("it has {value}, and its kernel is that of its host")),
+            Some(_) => Some(format!("its value is {value}, and the member shares its host's kernel")),
         }
     }
 
-    /// The part that no `apply` changes.
+    /// Returns the parts that `apply` cannot change.
     pub fn for_good(&self) -> Self {
         let fixed = self.parameters.iter().filter(|(_, parameter)| !parameter.is_free);
         let missing = self.modules.iter().filter(|(_, state)| **state == Module::Missing);
@@ -255,20 +244,20 @@ impl Kernel {
         }
     }
 
-    /// The record of a member's kernel in the member's configuration, if it has one.
+    /// Decodes the kernel record in a member's configuration, if there is one.
     pub fn noted(member: &Member) -> Option<Result<Self, FormatError>> {
         member.config.get(NOTE).filter(|text| !text.is_empty()).map(format::decode)
     }
 
-    /// The text of the note; none if there is nothing that an instance could miss.
+    /// Encodes the kernel record. Returns `None` if the member has no limits to record.
     pub fn note(&self) -> Option<String> {
         let Self { parameters, modules, unknown, .. } = self;
         let is_empty = parameters.is_empty() && modules.is_empty() && unknown.is_empty();
-        (!is_empty).then(|| format::encode(self).expect("a kernel is a plain tree").to_string())
+        (!is_empty).then(|| format::encode(self).expect("a kernel record always serializes").to_string())
     }
 }
 
-/// `FILE:KEY = VALUE`, where the key may begin with a `-` that makes its failure no error.
+/// Parses `FILE:KEY = VALUE`. A leading `-` on the key, which makes sysctl ignore failures, is dropped.
 fn assignment(line: &str) -> Option<(&str, Key, &str)> {
     let (file, line) = line.split_once(':')?;
     let (key, value) = line.split_once('=')?;
@@ -316,7 +305,7 @@ mod tests {
         assert_eq!(node.files.foreign.as_deref(), Some("/var/lib/incus/stead-sysctl.conf"));
     }
 
-    /// A value of the host that suffices is fine; another one is a reason, which the note keeps.
+    /// A sufficient host value is accepted. An insufficient one becomes a constraint, which the record preserves.
     #[test]
     fn a_kernel_of_the_host_is_taken_as_it_is() {
         let asked = needs(&[("sysctl.vm.max_map_count", "262144"), ("module.zfs", "true")]);
@@ -330,7 +319,7 @@ mod tests {
         }
         let small = of("65530", "fixed", "loaded");
         let want =
-            "cannot set vm.max_map_count to 262144 or more: it has 65530, and its kernel is that of its host";
+            "cannot set vm.max_map_count to 262144 or more: its value is 65530, and the member shares its host's kernel";
         assert_eq!(said(&small).as_deref(), Some(want));
         let without = of("65530", "free", "missing");
         assert_eq!(said(&without).as_deref(), Some("has no kernel module zfs"));

@@ -1,14 +1,13 @@
-//! Kernel contracts: what instances need of the kernels under them, kept on every member of their cluster.
+//! Applies the sysctls and kernel modules that instances require to every member of their cluster.
 //!
-//! | module | owns |
+//! | module | purpose |
 //! |---|---|
-//! | [`needs`] | the settings of instances and profiles, and how they are merged |
-//! | [`kernel`] | what a member's kernel has, and whether the member may change it |
-//! | [`plan`](mod@plan) | pure: how the two differ, and the steps for it |
+//! | [`requirements`] | parses and merges the settings of instances and profiles |
+//! | [`kernel`] | reads a member's kernel, and whether the member may change it |
+//! | [`plan`](mod@plan) | compares the two and lists the steps for each member, without I/O |
 //!
-//! Here: asking a cluster, carrying out a plan, and what placement is to know. The contract is one for all members,
-//! so that any instance can be moved to any of them. Does not own how programs run on members: that is
-//! [`crate::shell`].
+//! This module queries the cluster, applies a plan and derives placement constraints. All members get the same
+//! settings, so that any instance can move to any member. Commands run on members through [`crate::shell`].
 
 pub mod kernel;
 pub mod needs;
@@ -30,34 +29,26 @@ use stead_model::{
 };
 use stead_placement::snapshot::{Bar, MemberName, Workload};
 
-/// How many members are asked, or changed, at the same time.
+/// Number of members that are queried or changed in parallel.
 const AT_ONCE: usize = 8;
 const GIVE: &str = include_str!("give.sh");
 
-/// Why a contract cannot be looked at.
 #[derive(Debug, thiserror::Error)]
 pub enum ContractError {
-    /// There are no members.
-    #[error("the server at {0} is not in a cluster")]
+    #[error("the server at {0} is not clustered")]
     NotClustered(String),
-    /// Programs can be run on no member.
-    #[error("there is no way to run programs on {}", .0.join(", "))]
+    #[error("no shell access to {}", .0.join(", "))]
     Unreachable(Vec<String>),
-    /// A newer Stead wrote the record of a member's kernel.
+    /// A member's kernel record was written by a newer release.
     #[error("cannot read {NOTE} of member {member}")]
     Newer {
-        /// The member.
         member: String,
-        /// What this release does not understand.
         #[source]
         source: NewerFormat,
     },
-    /// A request failed.
     #[error("cannot {what}")]
     Ask {
-        /// What was tried.
         what: &'static str,
-        /// Why.
         #[source]
         source: Box<Error>,
     },
@@ -74,7 +65,7 @@ impl Failure for ContractError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::NotClustered(_) | Self::Newer { .. } => None,
-            Self::Unreachable(_) => Some("give one: --shell 'ssh root@{member}'".into()),
+            Self::Unreachable(_) => Some("provide shell access, for example with --shell 'ssh root@{member}'".into()),
             Self::Ask { source, .. } => source.hint(),
         }
     }
@@ -84,13 +75,13 @@ fn asking(what: &'static str) -> impl Fn(Error) -> ContractError {
     move |e| ContractError::Ask { what, source: Box::new(e) }
 }
 
-/// The kernels under members, by name, as far as they are known.
+/// The known state of each member's kernel, by member name.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Kernels(BTreeMap<String, Result<Kernel, FormatError>>);
 
 impl Kernels {
-    /// Asks where programs can be run; elsewhere, the cluster has a note of what [`apply`] could not give. Asks
-    /// nobody if nothing is needed.
+    /// Queries the kernels of all online members. For a member without shell access, falls back to the record that
+    /// [`apply`] stored. Does nothing if there are no requirements.
     pub async fn of(client: &Client, members: &[&Member], shell: &dyn Shell, all: &[Needs]) -> Self {
         let question = Question::about(all);
         if question.is_empty() {
@@ -110,14 +101,14 @@ impl Kernels {
         Self(kernels.into_iter().flatten().collect())
     }
 
-    /// The members that cannot have what these needs say.
+    /// Returns the members that cannot meet these requirements, each with its constraint.
     pub fn bars(&self, needs: &Needs) -> BTreeMap<MemberName, Bar> {
         if needs.is_empty() {
             return BTreeMap::new();
         }
         let bar = |kernel: &Result<Kernel, FormatError>| match kernel {
             Ok(kernel) => kernel.bar(needs),
-            // A record exists only for members that lack something.
+            // Only members with limits have a record, so an unreadable record excludes the member.
             Err(error) => Some(Bar::Parameter {
                 key: NOTE.to_owned(),
                 needs: "a readable record".to_owned(),
@@ -128,7 +119,8 @@ impl Kernels {
     }
 }
 
-/// Bars new instances from members that cannot have what they need, and from all if that contradicts what others need.
+/// Excludes members that cannot meet a new instance's requirements. Excludes all members if the requirements conflict
+/// with those of an existing instance.
 pub async fn admit(
     client: &Client,
     members: &[&Member],
@@ -152,10 +144,8 @@ pub async fn admit(
     }
 }
 
-/// A cluster's contract, and how its kernels differ from it.
-///
-/// # Errors
-/// [`ContractError`]. A member that cannot be asked is in the plan, with the reason.
+/// Compares every member's kernel with the cluster's requirements. A member that cannot be queried appears in the plan
+/// with the reason.
 pub async fn plan(client: &Client, shell: &dyn Shell) -> Result<Plan, ContractError> {
     Ok(observe(client, shell).await?.0)
 }
@@ -164,11 +154,11 @@ async fn observe(
     client: &Client,
     shell: &dyn Shell,
 ) -> Result<(Plan, BTreeMap<String, Kernel>), ContractError> {
-    let server = client.server_info().await.map_err(asking("ask the server for its cluster"))?;
+    let server = client.server_info().await.map_err(asking("get the server's information"))?;
     if !server.environment.server_clustered {
         return Err(ContractError::NotClustered(client.endpoint().to_string()));
     }
-    let members = client.members().await.map_err(asking("ask for the cluster's members"))?;
+    let members = client.members().await.map_err(asking("list the cluster's members"))?;
     for member in &members {
         if let Some(Err(FormatError::Newer(source))) = Kernel::noted(member) {
             return Err(ContractError::Newer { member: member.server_name.clone(), source });
@@ -181,9 +171,9 @@ async fn observe(
     let instances = client
         .list_instances(Scope::AllProjects, requests::instances::Detail::Settings, None)
         .await
-        .map_err(asking("ask for the cluster's instances"))?;
-    let projects = client.projects().await.map_err(asking("ask for the cluster's projects"))?;
-    let profiles = profiles(client, &projects).await.map_err(asking("ask for the cluster's profiles"))?;
+        .map_err(asking("list the cluster's instances"))?;
+    let projects = client.projects().await.map_err(asking("list the cluster's projects"))?;
+    let profiles = profiles(client, &projects).await.map_err(asking("list the cluster's profiles"))?;
     let contract = contract(&projects, &profiles, &instances);
     let mut here: BTreeMap<&str, Vec<(String, Needs)>> = BTreeMap::new();
     for i in &instances {
@@ -194,8 +184,8 @@ async fn observe(
     let look = async |member: &Member| {
         let name = &member.server_name;
         let looked = match (member.status.as_str(), shell.reaches(name)) {
-            ("Offline", _) => Err("it is offline".to_owned()),
-            (_, false) => Err("there is no way to run programs on it".to_owned()),
+            ("Offline", _) => Err("the member is offline".to_owned()),
+            (_, false) => Err("no shell access to the member".to_owned()),
             _ => Kernel::look(shell, name, directory, &question).await,
         };
         (name.clone(), looked)
@@ -217,7 +207,7 @@ async fn observe(
     Ok((Plan { refused: contract.refused, members: plans }, kernels))
 }
 
-/// The profiles of all projects that have their own, with their projects.
+/// Lists (project, profile) pairs for all projects that have their own profiles.
 async fn profiles(client: &Client, projects: &[Project]) -> Result<Vec<(String, Profile)>, Error> {
     let mut all = Vec::new();
     for project in projects {
@@ -230,7 +220,8 @@ async fn profiles(client: &Client, projects: &[Project]) -> Result<Vec<(String, 
     Ok(all)
 }
 
-/// What instances and profiles say themselves. Who may use only a restricted project is no administrator of the hosts.
+/// Merges the requirements of instances and profiles. Restricted projects are refused, because their users do not
+/// administer the hosts.
 fn contract(projects: &[Project], profiles: &[(String, Profile)], instances: &[Instance]) -> Contract {
     let of_profiles = profiles.iter().map(|(project, profile)| {
         let name = match project.as_str() {
@@ -247,8 +238,8 @@ fn contract(projects: &[Project], profiles: &[(String, Profile)], instances: &[I
             let what: Vec<String> =
                 parameters.chain(needs.modules.iter().map(|name| format!("module {name}"))).collect();
             let why = format!(
-                "project {project} is restricted, and its users do not administer the hosts: have a profile of another \
-                 project say it"
+                "project {project} is restricted and may not change host kernels; move the setting to a \
+                 profile in an unrestricted project"
             );
             needs = Needs { bad: vec![Refusal { what: what.join(", "), why }], ..Needs::default() };
         }
@@ -257,14 +248,12 @@ fn contract(projects: &[Project], profiles: &[(String, Profile)], instances: &[I
     Contract::of(all)
 }
 
-/// What was done on a member, or why it was not.
+/// A member's name, and the steps applied there or the reason for the failure.
 pub type Told = (String, Result<Vec<Step>, String>);
 
-/// Carries out a plan, and returns how the members are then. Each member has a note of what it cannot have, for
-/// placement. A member on which something fails does not keep the others from theirs.
+/// Applies a plan and returns a new plan that reflects the result. A failure on one member does not stop the others.
 ///
-/// # Errors
-/// [`ContractError`].
+/// Each member's remaining limits are stored in its configuration for use in placement.
 pub async fn apply(
     client: &Client,
     shell: &dyn Shell,
@@ -283,7 +272,7 @@ pub async fn apply(
     }
     let (after, kernels) = observe(client, shell).await?;
     for (member, kernel) in kernels {
-        note(client, &member, kernel.for_good().note()).await.map_err(asking("note what a member lacks"))?;
+        note(client, &member, kernel.for_good().note()).await.map_err(asking("save the member's kernel record"))?;
     }
     Ok(after)
 }
@@ -300,12 +289,12 @@ async fn give(shell: &dyn Shell, member: &str, steps: &[Step]) -> Result<(), Str
     let ran = shell.run(member, &argv).await?;
     match ran.code {
         0 => Ok(()),
-        code if ran.stderr.trim().is_empty() => Err(format!("its shell ended with {code}")),
+        code if ran.stderr.trim().is_empty() => Err(format!("the script exited with status {code}")),
         _ => Err(ran.stderr.trim().replace('\n', "; ")),
     }
 }
 
-/// Writes or removes a member's note, if it is not so already.
+/// Writes or removes a member's kernel record if it has changed.
 async fn note(client: &Client, member: &str, text: Option<String>) -> Result<(), Error> {
     let noted = |now: &Member| {
         let mut new = now.writable();
@@ -323,7 +312,7 @@ mod tests {
     use super::*;
     use stead_incus::types::Config;
 
-    /// Whoever may set `user.*` keys of an instance in a restricted project must not rule the hosts.
+    /// A user who can set `user.*` keys in a restricted project must not gain control of the hosts.
     #[test]
     fn a_restricted_project_rules_no_host() {
         let config = |pairs: &[(&str, &str)]| -> Config {

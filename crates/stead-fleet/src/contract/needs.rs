@@ -1,6 +1,5 @@
-//! What instances and profiles say that they need of the kernels under them, and what all of them need together.
-//!
-//! Owns the settings' values and the rule by which they are merged. Functions without effects.
+//! Parses the kernel requirements of instances and profiles, and merges them for a whole cluster. This module does no
+//! I/O.
 
 use serde::{Deserialize, Serialize};
 use std::{
@@ -14,24 +13,24 @@ use stead_model::{
     recipe::is_sysctl,
 };
 
-/// The kernel's parameters with the most numbers have four.
+/// Limit on the numbers in one value. Real sysctls have at most four.
 const MOST_NUMBERS: usize = 16;
-/// The longest name of a module, in bytes: the kernel's own limit, 64 less a pointer.
+/// The kernel's limit on module names: 64 bytes minus the size of a pointer.
 const LONGEST_MODULE: usize = 55;
 
-/// A kernel parameter, by its path below /proc/sys. Displayed with dots, as sysctl(8) does, unless a part of it has
-/// dots itself.
+/// A sysctl name, stored as its path below /proc/sys. It is displayed with dots, as in sysctl(8), unless a path
+/// component contains a dot.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Key(String);
 
 impl Key {
-    /// Reads a name with dots or slashes. None if it is not one of a parameter's form, as `vm/../x` is not.
+    /// Parses a name written with dots or slashes. Returns `None` for an invalid name such as `vm/../x`.
     pub fn new(name: &str) -> Option<Self> {
         let path = || if name.contains('/') { name.to_owned() } else { name.replace('.', "/") };
         is_sysctl(name).then(|| Self(path()))
     }
-    /// The path below /proc/sys.
+    /// Returns the path below /proc/sys.
     pub fn path(&self) -> &str {
         &self.0
     }
@@ -50,32 +49,31 @@ impl From<Key> for String {
 impl TryFrom<String> for Key {
     type Error = String;
     fn try_from(name: String) -> Result<Self, String> {
-        Self::new(&name).ok_or_else(|| format!("{name:?} is not a kernel parameter"))
+        Self::new(&name).ok_or_else(|| format!("{name:?} is not a valid kernel parameter name"))
     }
 }
 
-/// The numbers of a parameter; none if it has something else.
+/// Parses a sysctl value as a list of integers.
 pub fn numbers(text: &str) -> Option<Vec<i128>> {
     let all: Result<Vec<i128>, _> = text.split_whitespace().map(str::parse).collect();
     all.ok().filter(|all| (1..=MOST_NUMBERS).contains(&all.len()))
 }
 
-/// Numbers as the kernel takes them.
+/// Formats integers as a sysctl value.
 pub fn text(numbers: &[i128]) -> String {
     numbers.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
 }
 
-/// What a parameter must be. One with several numbers, as `net.ipv4.tcp_rmem`, is compared number by number.
+/// The required value of a sysctl. A value with several numbers, such as `net.ipv4.tcp_rmem`, is compared element by
+/// element.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Want {
-    /// None of its numbers may be less.
     AtLeast(Vec<i128>),
-    /// These numbers.
     Exactly(Vec<i128>),
 }
 
 impl Want {
-    /// What meets both; none if nothing does.
+    /// Returns the bound that satisfies both, or `None` if they conflict.
     pub fn and(&self, other: &Self) -> Option<Self> {
         let (Self::AtLeast(a) | Self::Exactly(a), Self::AtLeast(b) | Self::Exactly(b)) = (self, other);
         if a.len() != b.len() {
@@ -90,7 +88,6 @@ impl Want {
         }
     }
 
-    /// Whether a value does.
     pub fn is_met_by(&self, value: &[i128]) -> bool {
         match self {
             Self::AtLeast(least) => {
@@ -100,8 +97,8 @@ impl Want {
         }
     }
 
-    /// The value that a parameter with this one is to get: no number becomes less, unless exact ones are wanted. None
-    /// if it has another count of numbers.
+    /// Returns the value to set, given the current one. A minimum never lowers a number. Returns `None` if the two
+    /// values differ in length.
     pub fn new_value(&self, now: &[i128]) -> Option<Vec<i128>> {
         match self {
             Self::AtLeast(v) | Self::Exactly(v) if v.len() != now.len() => None,
@@ -131,19 +128,19 @@ impl fmt::Display for Want {
     }
 }
 
-/// What one instance needs, or what one profile says.
+/// The kernel requirements of one instance or profile.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Needs {
-    /// Parameters.
     pub parameters: BTreeMap<Key, Want>,
-    /// Modules, as `modprobe` names them: with `_` for `-`.
+    /// Module names as `modprobe` normalizes them, with `_` in place of `-`.
     pub modules: BTreeSet<String>,
-    /// Settings that are neither, and why.
+    /// Invalid settings, each with the reason.
     pub bad: Vec<Refusal>,
 }
 
 impl Needs {
-    /// Of settings. An engine accepts any value of a `user.*` key, so a wrong one is found only here.
+    /// Parses an instance's or profile's configuration. The engines accept any `user.*` value, so this is the only
+    /// validation.
     pub fn of(config: &Config) -> Self {
         let mut needs = Self::default();
         let mut bad = |key: &str, value: &str, why: &str| {
@@ -153,32 +150,31 @@ impl Needs {
         for (setting, value) in config.iter().filter(|(_, value)| !value.trim().is_empty()) {
             if let Some(name) = setting.strip_prefix(SYSCTL) {
                 let Some(key) = Key::new(name) else {
-                    bad(setting, value, "this is not a kernel parameter's name, as vm.max_map_count is");
+                    bad(setting, value, "invalid kernel parameter name; expected a name such as vm.max_map_count");
                     continue;
                 };
                 let Ok(want) = value.parse::<Want>() else {
-                    bad(setting, value, "write numbers: 262144 for at least that much, =10 for exactly that");
+                    bad(setting, value, "invalid value; use 262144 for a minimum or =10 for an exact value");
                     continue;
                 };
                 // The same parameter may be written with dots and with slashes.
                 let both = needs.parameters.get(&key).map_or(Some(want.clone()), |other| other.and(&want));
                 match both {
                     Some(both) => drop(needs.parameters.insert(key, both)),
-                    None => bad(setting, value, "the same parameter is set to something else beside it"),
+                    None => bad(setting, value, "conflicts with another setting for the same parameter"),
                 }
             } else if let Some(name) = setting.strip_prefix(MODULE) {
                 match value.trim() {
-                    _ if !is_module(name) => bad(setting, value, "this is not a kernel module's name"),
+                    _ if !is_module(name) => bad(setting, value, "invalid kernel module name"),
                     "true" | "1" | "yes" | "on" => drop(needs.modules.insert(name.replace('-', "_"))),
                     "false" | "0" | "no" | "off" => {}
-                    _ => bad(setting, value, "write true or false"),
+                    _ => bad(setting, value, "expected true or false"),
                 }
             }
         }
         needs
     }
 
-    /// Whether it needs nothing.
     pub fn is_empty(&self) -> bool {
         self.parameters.is_empty() && self.modules.is_empty()
     }
@@ -190,12 +186,12 @@ fn is_module(name: &str) -> bool {
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-')
 }
 
-/// What is not given, and why.
+/// A requirement that will not be applied.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Refusal {
     /// The setting or parameter.
     pub what: String,
-    /// The reason, which names everybody concerned.
+    /// The reason, including the instances and profiles involved.
     pub why: String,
 }
 
@@ -205,30 +201,28 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Something that is needed, and who needs it.
+/// A merged requirement and its sources.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Term<T> {
-    /// What.
     pub want: T,
-    /// Instances and profiles.
+    /// The instances and profiles that require it.
     pub by: Vec<String>,
 }
 
-/// What every kernel of a cluster is to have, so that every instance can be on every member.
+/// The requirements that every member must meet so that any instance can run on any member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Contract {
-    /// Parameters that all agree on.
+    /// Sysctls without conflicts.
     pub parameters: BTreeMap<Key, Term<Want>>,
-    /// Modules, with who needs them.
+    /// Module names, each with the instances and profiles that require it.
     pub modules: BTreeMap<String, Vec<String>>,
-    /// Parameters that some want otherwise than others: they stay as they are.
+    /// Sysctls with conflicting requirements. These are left unchanged.
     pub disputed: BTreeSet<Key>,
-    /// What is not given.
     pub refused: Vec<Refusal>,
 }
 
 impl Contract {
-    /// Of everybody's needs, by the name of who has them. The order does not matter, except for the names in refusals.
+    /// Merges (owner, requirements) pairs. Their order affects only which names appear in refusals.
     pub fn of(all: impl IntoIterator<Item = (String, Needs)>) -> Self {
         let mut contract = Self::default();
         let mut wants: BTreeMap<Key, Vec<(String, Want)>> = BTreeMap::new();
@@ -258,14 +252,14 @@ impl Contract {
     }
 }
 
-/// What meets all of these; else two that cannot both be met, in words.
+/// Returns the bound that satisfies all of `wants`, or describes two that conflict.
 fn agreed(wants: &[(String, Want)]) -> Result<Want, String> {
-    // Whoever differs from all others differs from the one that wants an exact value, if there is one.
+    // If any bound is exact, every conflict involves it, so report conflicts against that one.
     let strictest = wants.iter().find(|(_, want)| matches!(want, Want::Exactly(_))).unwrap_or(&wants[0]);
     let mut both = strictest.1.clone();
     for (who, want) in wants {
         both = both.and(want).ok_or_else(|| {
-            format!("{} needs {}, and {who} needs {want}: change one of the two", strictest.0, strictest.1)
+            format!("{} needs {}, but {who} needs {want}; change one of them", strictest.0, strictest.1)
         })?;
     }
     Ok(both)
@@ -304,7 +298,7 @@ mod tests {
         assert_eq!((needs.modules, needs.bad), (BTreeSet::from(["br_netfilter".to_owned()]), Vec::new()));
     }
 
-    /// What an engine accepts, and no kernel must get.
+    /// The engines accept these settings, but they must never reach a kernel.
     #[test]
     fn names_and_values_that_are_none_are_refused() {
         for (setting, value) in [
@@ -335,11 +329,11 @@ mod tests {
         let contract = Contract::of([of("a", "100"), of("b", "=200"), of("c", "300")]);
         assert_eq!(
             contract.refused[0].to_string(),
-            "vm.max_map_count: b needs exactly 200, and c needs 300 or more: change one of the two"
+            "vm.max_map_count: b needs exactly 200, but c needs 300 or more; change one of them"
         );
         assert!(contract.parameters.is_empty() && contract.disputed.len() == 1);
         let contract = Contract::of([of("a", "100"), of("b", "1 2 3")]);
-        assert!(contract.refused[0].why.starts_with("a needs 100 or more, and b needs 1 2 3 or more"));
+        assert!(contract.refused[0].why.starts_with("a needs 100 or more, but b needs 1 2 3 or more"));
     }
 
     fn value() -> impl Strategy<Value = Vec<i128>> {
@@ -351,7 +345,7 @@ mod tests {
     }
 
     proptest! {
-        /// What is merged means both, whatever the order; where nothing means both, it is a conflict.
+        /// In any order, the merged bound accepts exactly the values that all bounds accept.
         #[test]
         fn merging_is_and(all in prop::collection::vec(want(), 1..5), now in value(), turn in 0usize..5) {
             let mut named: Vec<(String, Want)> =
@@ -363,14 +357,13 @@ mod tests {
             prop_assert_eq!(merged.as_ref().is_some_and(|want| want.is_met_by(&now)), meets_all(&now));
             if let Some(new) = merged.as_ref().and_then(|want| want.new_value(&now)) {
                 prop_assert!(meets_all(&new), "{:?} -> {:?}", now, new);
-                // Nothing is lowered, unless somebody wants an exact value; nothing is changed that does.
+                // Only an exact bound lowers a value, and a sufficient value is never changed.
                 let exact = matches!(merged, Some(Want::Exactly(_)));
                 prop_assert!(exact || new.iter().zip(&now).all(|(new, now)| new >= now));
                 prop_assert!(!meets_all(&now) || new == now);
             }
         }
 
-        /// Whatever is accepted stays below /proc/sys.
         #[test]
         fn no_name_leads_elsewhere(name in "(vm|net|kernel|fs|[a-z./]{0,3})([./]{1,2}[a-z0-9_.-]{0,4}){0,4}") {
             if let Some(key) = Key::new(&name) {

@@ -1,5 +1,4 @@
-//! How the kernels of a cluster differ from its contract, and what is to be done on each member. A function without
-//! effects.
+//! Compares each member's kernel with the cluster's requirements and lists the steps to take. This module does no I/O.
 
 use super::{
     kernel::{Files, Kernel, Module},
@@ -10,81 +9,75 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use stead_model::contract::{Given, modules_text, parameters_text};
 
-/// How something is, compared with how it should be.
+/// How a sysctl or module compares with its requirement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum State {
-    /// As it is needed.
     Met,
-    /// Otherwise: it is changed to this.
+    /// The value will be changed to this one.
     Differs(String),
-    /// It cannot be as it is needed, for this reason.
+    /// The requirement cannot be met, for this reason.
     Lacking(String),
-    /// Nobody needs it any more: it is changed to this.
+    /// No longer required. The value will be reset to this one.
     Surplus(String),
-    /// As it is needed until the next boot, for this reason.
+    /// Met now, but not after the next boot, for this reason.
     Fleeting(String),
 }
 
-/// One thing on one member.
+/// The state of one sysctl or module on one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Item {
-    /// A parameter, or `module NAME`.
+    /// A sysctl name, or `module NAME`.
     pub what: String,
-    /// What the kernel has.
+    /// The current value.
     pub has: String,
-    /// What is needed; empty if nothing is.
+    /// The required value, or empty if there is no requirement.
     pub needs: String,
-    /// Instances and profiles that need it.
+    /// The instances and profiles that require it.
     pub by: Vec<String>,
-    /// The comparison.
     pub state: State,
-    /// Instances on this member that miss it, where it cannot be had.
+    /// Instances on this member whose requirement cannot be met here.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missed_by: Vec<String>,
 }
 
-/// What is done on a member, in this order.
+/// One change on a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Gives a parameter a value.
+    /// Sets a sysctl.
     Set(Key, String),
     /// Loads a module.
     Load(String),
-    /// Replaces a file, or removes it if there is no text.
+    /// Replaces a file, or removes it if the content is empty.
     Write(String, String),
 }
 
-/// A member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MemberPlan {
-    /// Its name.
     pub member: String,
-    /// Why nothing is known of its kernel.
+    /// The reason why the member's kernel could not be inspected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unknown: Option<String>,
-    /// Everything that is needed, and what no longer is.
+    /// All current requirements, and earlier ones that will be reverted.
     pub items: Vec<Item>,
-    /// What is done.
+    /// The changes to apply, in order.
     #[serde(skip)]
     pub steps: Vec<Step>,
 }
 
-/// A cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Plan {
-    /// What is given to nobody.
+    /// Requirements that are not applied on any member.
     pub refused: Vec<Refusal>,
-    /// Its members.
     pub members: Vec<MemberPlan>,
 }
 
 impl Plan {
-    /// Whether everybody has what they need, as far as is known, and will have it after a boot.
+    /// Returns whether all requirements are known to be met, both now and after a reboot.
     pub fn is_kept(&self) -> bool {
         let is_kept = |item: &Item| match item.state {
             State::Met => true,
-            // Placement keeps those away who would miss it.
+            // Placement keeps affected instances off this member.
             State::Lacking(_) => item.missed_by.is_empty(),
             State::Differs(_) | State::Surplus(_) | State::Fleeting(_) => false,
         };
@@ -94,10 +87,11 @@ impl Plan {
 }
 
 impl MemberPlan {
-    /// Compares a kernel with the contract. `here`: the instances on the member, with their needs.
+    /// Compares a kernel with the cluster's requirements. `local` lists the instances on the member with their
+    /// requirements.
     pub fn make(member: &str, kernel: &Kernel, contract: &Contract, here: &[(String, Needs)]) -> Self {
         if let Some(file) = &kernel.files.foreign {
-            let why = format!("{file} is in the way: Stead did not write it");
+            let why = format!("{file} already exists and was not written by Stead");
             return Self::unknown(member, why);
         }
         let mut draft =
@@ -110,8 +104,8 @@ impl MemberPlan {
             (modules_path, modules_text(&kernel.files.modules), modules_text(&modules)),
         ];
         let write = files.into_iter().filter(|(_, now, new)| now != new);
-        // What is taken back is so before the file forgets it, and what is given is in the file before it is so:
-        // whenever a run is killed, the next one finds what is left to do.
+        // Revert values before removing them from the file, and add values to the file before setting them. The next
+        // run can then finish the work after an interruption at any step.
         let steps = restored
             .into_iter()
             .chain(write.map(|(path, _, new)| Step::Write(path.clone(), new)))
@@ -120,7 +114,7 @@ impl MemberPlan {
         Self { member: member.to_owned(), unknown: None, steps: steps.collect(), items: draft.items }
     }
 
-    /// A member of whose kernel nothing is known.
+    /// Returns the plan for a member whose kernel could not be inspected.
     pub fn unknown(member: &str, why: String) -> Self {
         Self { member: member.to_owned(), unknown: Some(why), items: Vec::new(), steps: Vec::new() }
     }
@@ -140,7 +134,7 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    /// Steps that take parameters back, and those that the file is to have.
+    /// Returns the steps that revert unused sysctls, and the entries that the file should contain.
     fn parameters(&mut self) -> (Vec<Step>, BTreeMap<Key, Given>) {
         let (kernel, contract) = (self.kernel, self.contract);
         let given = &kernel.files.parameters;
@@ -161,7 +155,7 @@ impl Draft<'_> {
                 (Some(mut why), value) => {
                     if let Some((new, _)) = value {
                         let new = quoted(&text(&new));
-                        why += &format!(": `sysctl -w {key}={new}` there, and the same in its /etc/sysctl.d");
+                        why += &format!("; run `sysctl -w {key}={new}` on the host and add the setting to its /etc/sysctl.d");
                     }
                     let misses = |(_, needs): &&(String, Needs)| {
                         needs.parameters.get(key).is_some_and(|want| kernel.obstacle(key, want).is_some())
@@ -177,7 +171,8 @@ impl Draft<'_> {
                     item.state = State::Differs(value);
                 }
                 (None, value) => {
-                    // Somebody else may have raised it since: what is in the file must do, too.
+                    // An administrator may have raised the live value, so check that the persisted value is sufficient
+                    // too.
                     let does = |given: &&Given| {
                         numbers(&given.value).is_some_and(|value| term.want.is_met_by(&value))
                     };
@@ -194,7 +189,7 @@ impl Draft<'_> {
                         .filter(|(_, value)| numbers(value).is_none_or(|value| !term.want.is_met_by(&value)));
                     if let Some((file, value)) = later.filter(|_| kernel.is_own) {
                         item.state =
-                            State::Fleeting(format!("{file} sets it to {value} at a boot: change that"));
+                            State::Fleeting(format!("{file} sets it to {value} at boot; update that file"));
                     }
                 }
             }
@@ -206,7 +201,7 @@ impl Draft<'_> {
                 keep.insert(key.clone(), given.clone());
                 continue;
             }
-            // Somebody else's value is theirs.
+            // Keep a value that an administrator has changed since.
             let now = has(key);
             let is_ours = numbers(&now).is_some_and(|now| Some(now) == numbers(&given.value));
             let takes_back = is_ours && !given.before.is_empty();
@@ -219,7 +214,7 @@ impl Draft<'_> {
         (restored, keep)
     }
 
-    /// The modules that the file is to have.
+    /// Returns the modules that the file should list.
     fn modules(&mut self) -> BTreeSet<String> {
         let mut keep = BTreeSet::new();
         let listed = &self.kernel.files.modules;
@@ -228,8 +223,8 @@ impl Draft<'_> {
             let is_missing = state == Module::Missing;
             let misses = |(_, needs): &&(String, Needs)| is_missing && needs.modules.contains(name);
             let missed_by = self.here.iter().filter(misses).map(|(who, _)| who.clone()).collect();
-            // What is loaded by chance may not be after the next boot. A member without a kernel of its own loads
-            // nothing.
+            // List modules that are already loaded too, because they may not be after a reboot. A member that shares
+            // its host's kernel loads nothing.
             let loads = self.kernel.is_own && matches!(state, Module::Loaded | Module::Available);
             if loads {
                 keep.insert(name.clone());
@@ -241,7 +236,7 @@ impl Draft<'_> {
                 what: format!("module {name}"),
                 has: match state {
                     Module::BuiltIn => "built in",
-                    Module::Loaded if loads && !listed.contains(name) => "until a boot",
+                    Module::Loaded if loads && !listed.contains(name) => "loaded until reboot",
                     Module::Loaded => "loaded",
                     Module::Available => "not loaded",
                     Module::Missing => "",
@@ -253,19 +248,19 @@ impl Draft<'_> {
                     _ if loads && (state == Module::Available || !listed.contains(name)) => {
                         State::Differs("loaded".to_owned())
                     }
-                    Module::Missing if self.kernel.is_own => State::Lacking("its kernel has none".to_owned()),
+                    Module::Missing if self.kernel.is_own => State::Lacking("the member's kernel does not have this module".to_owned()),
                     Module::Missing => {
-                        State::Lacking("it is not loaded, and its kernel is that of its host".to_owned())
+                        State::Lacking("the module is not loaded, and the member shares its host's kernel".to_owned())
                     }
                     _ => State::Met,
                 },
                 missed_by,
             });
         }
-        // Unloading could take it from somebody else.
+        // Never unload a module: other software may be using it.
         for name in listed.iter().filter(|name| !self.contract.modules.contains_key(*name)) {
             let item =
-                Item::surplus(format!("module {name}"), "loaded".to_owned(), "not at a boot".to_owned());
+                Item::surplus(format!("module {name}"), "loaded".to_owned(), "not loaded at boot".to_owned());
             self.items.push(item);
         }
         keep
@@ -286,7 +281,7 @@ mod tests {
     use proptest::prelude::*;
     use stead_model::contract::{modules, parameters};
 
-    /// A kernel after these steps, as far as they succeed; for tests of what a second plan finds.
+    /// Simulates the effect of `steps` on a kernel.
     fn after(kernel: &Kernel, steps: &[Step]) -> Kernel {
         let mut next = kernel.clone();
         for step in steps {
@@ -354,7 +349,7 @@ mod tests {
         Write("/p", "")
         Write("/m", "")
         "##);
-        // What an administrator has set since stays.
+        // A value that an administrator has set since is kept.
         let mut theirs = given.clone();
         theirs
             .parameters
@@ -379,7 +374,7 @@ mod tests {
         vm.max_map_count 65530 [262144 or more] Lacking("it has 65530, and its kernel is that of its host: `sysctl -w vm.max_map_count=262144` there, and the same in its /etc/sysctl.d") db
         module zfs loaded [loaded] Met
         "##);
-        // Only where it is missed that is a fault.
+        // The limit is a problem only if an instance on the member is affected.
         assert_eq!((plan(&[db]).is_kept(), plan(&[]).is_kept()), (false, true));
     }
 
@@ -391,7 +386,7 @@ mod tests {
         let plan = MemberPlan::make("a", &kernel, &Contract::of([web]), &[]);
         assert_eq!(
             plan.items[0].state,
-            State::Fleeting("/etc/sysctl.conf sets it to 65530 at a boot: change that".into())
+            State::Fleeting("/etc/sysctl.conf sets it to 65530 at boot; update that file".into())
         );
     }
 
@@ -404,8 +399,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever was wanted in between, a host whose instances want nothing any more is as it was; and one apply
-        /// suffices.
+        /// One apply always converges, and removing all requirements restores the host's original state.
         #[test]
         fn everything_comes_back(contracts in prop::collection::vec(contract(), 1..4), a in 0u8..3, b in 0u8..3) {
             let first = host(&[("vm.a", &a.to_string()), ("vm.b", &b.to_string())]);

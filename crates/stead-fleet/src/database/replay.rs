@@ -1,7 +1,7 @@
 //! Reconstructs the cluster's database from one member's raft snapshot and log, for use while the cluster has no quorum.
 //!
-//! The result includes entries that were never committed, like the database of a member that is recovered from the loss
-//! of its quorum. The formats are those of `src/fsm.c` and `src/command.h` in cowsql and dqlite.
+//! The result includes uncommitted entries, as does the database of a member after a recovery from quorum loss. The
+//! formats are defined in `src/fsm.c` and `src/command.h` of cowsql and dqlite.
 
 use super::{
     FORMAT, Position, batch, number, segment, short, snapshot,
@@ -11,17 +11,17 @@ use std::collections::BTreeMap;
 
 /// The name of the engines' global database.
 const DATABASE: &[u8] = b"db.bin";
-/// The type of raft entries that hold a command for the database.
+/// The raft entry type that carries a database command.
 const RAFT_COMMAND: u8 = 1;
 const COMMAND_FORMAT: u8 = 1;
 const COMMAND_FRAMES: u8 = 2;
 const SNAPSHOT_FORMAT: u64 = 1;
 const LZ4_MAGIC: u32 = 0x184d_2204;
-/// Limit on the size of the log's files, and of a decompressed snapshot. A large cluster's have tens of MiB.
+/// Size limit for the log files and for a decompressed snapshot. Even a large cluster needs only tens of MiB.
 pub const MAX_BYTES: usize = 2 << 30;
 
-/// Applies the log to the newest snapshot. `files`: the contents of `database/global` by file name. Returns `None` if
-/// anything is missing or has an unknown format.
+/// Applies the log to the newest snapshot. `files` maps the file names in `database/global` to their contents. Returns
+/// `None` if anything is missing or has an unknown format.
 pub fn replay(files: &BTreeMap<String, Vec<u8>>) -> Option<Database> {
     let mut database = Database::default();
     let complete = files.iter().filter(|(name, _)| files.contains_key(&format!("{name}.meta")));
@@ -57,11 +57,11 @@ pub fn replay(files: &BTreeMap<String, Vec<u8>>) -> Option<Database> {
     Some(database)
 }
 
-/// The type and data of each complete entry in a segment.
+/// Returns the type and data of each complete entry in a segment.
 fn entries(segment: &[u8]) -> Option<Vec<(u8, &[u8])>> {
     let mut entries = Vec::new();
     let mut rest = match number(segment, 0) {
-        // An open segment that was allocated and never written.
+        // The segment was preallocated but never written.
         None | Some(0) => return Some(entries),
         Some(FORMAT) => &segment[8..],
         Some(_) => return None,
@@ -78,7 +78,7 @@ fn entries(segment: &[u8]) -> Option<Vec<(u8, &[u8])>> {
     Some(entries)
 }
 
-/// Writes the pages of a log entry. Other entries, such as membership changes, leave the database as it is.
+/// Writes the pages in a log entry to the database. Entries without pages, such as membership changes, are ignored.
 fn apply(database: &mut Database, kind: u8, entry: &[u8]) -> Option<()> {
     if kind != RAFT_COMMAND {
         return Some(());
@@ -99,7 +99,7 @@ fn apply(database: &mut Database, kind: u8, entry: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Writes the pages of a snapshot: those of the main file, then those of its write-ahead log.
+/// Loads a snapshot: first the pages of the main file, then those of its write-ahead log.
 fn restore(database: &mut Database, snapshot: &[u8]) -> Option<()> {
     let mut rest = snapshot.get(16..).filter(|_| number(snapshot, 0) == Some(SNAPSHOT_FORMAT))?;
     loop {
@@ -112,7 +112,7 @@ fn restore(database: &mut Database, snapshot: &[u8]) -> Option<()> {
         }
         let page_size = big_endian(main, 16, 2).filter(|size| *size >= 512)? as usize;
         (1..).zip(main.chunks_exact(page_size)).for_each(|(number, page)| database.write_page(number, page));
-        // The log has a header of 32 bytes, and each frame one of 24 that starts with the page number.
+        // The WAL header takes 32 bytes. Each frame has a 24-byte header that starts with the page number.
         for frame in wal.get(32..).unwrap_or_default().chunks_exact(24 + page_size) {
             database.write_page(big_endian(frame, 0, 4)?, &frame[24..]);
         }

@@ -1,7 +1,8 @@
-//! Reads whole tables from the pages of an SQLite database, as <https://www.sqlite.org/fileformat2.html> describes
-//! them. Section numbers refer to that document.
+//! Reads tables directly from the pages of an SQLite database. Section numbers refer to
+//! <https://www.sqlite.org/fileformat2.html>.
 //!
-//! Supports only what the engines' schemas use: UTF-8 text, and tables with a rowid. Does not run SQL.
+//! Only the features that the engines' schemas use are supported: UTF-8 text and rowid tables. This module does not run
+//! SQL.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ const LEAF_TABLE_PAGE: u8 = 13;
 /// The smallest usable page size that the format allows (1.3.4).
 const MIN_USABLE_SIZE: usize = 480;
 
-/// The pages of a database by page number, which starts at 1.
+/// The pages of a database, keyed by page number starting at 1.
 #[derive(Debug, Default)]
 pub struct Database {
     pages: BTreeMap<u64, Vec<u8>>,
@@ -25,8 +26,8 @@ impl Database {
         self.pages.insert(number, content.to_vec());
     }
 
-    /// Returns these columns of every row of a table. Integers are in decimal, and NULL is the empty string. Returns
-    /// `None` if the table or a column does not exist, or if a page is missing or malformed.
+    /// Returns the given columns of every row in a table. Integers are formatted in decimal and NULL becomes an empty
+    /// string. Returns `None` if the table or a column does not exist, or if a page is missing or malformed.
     pub fn select(&self, table: &str, columns: &[&str]) -> Option<Vec<Vec<String>>> {
         // 2.6: type, name, tbl_name, rootpage, sql.
         let schema = self.scan(1)?;
@@ -50,17 +51,17 @@ impl Database {
         Some(self.scan(root.parse().ok()?)?.into_iter().map(project).collect())
     }
 
-    /// The part of a page that holds data: all but the reserved bytes at its end.
+    /// Returns the usable part of a page, without the reserved bytes at its end.
     fn page(&self, number: u64) -> Option<&[u8]> {
         let reserved = *self.pages.get(&1).filter(|first| first.starts_with(MAGIC))?.get(20)?;
         let page = self.pages.get(&number)?;
         page.get(..page.len().checked_sub(reserved.into())?).filter(|page| page.len() >= MIN_USABLE_SIZE)
     }
 
-    /// The rowids and values of all rows in the table b-tree at `root` (1.6).
+    /// Returns the rowid and values of every row in the table b-tree at `root` (section 1.6).
     fn scan(&self, root: u64) -> Option<Vec<(i64, Vec<String>)>> {
         let (mut rows, mut pending) = (Vec::new(), vec![root]);
-        // A page that is referenced twice would make a malformed database loop.
+        // Reject pages that are referenced twice, so that a malformed database cannot cause an endless loop.
         let mut visited = BTreeSet::new();
         while let Some(number) = pending.pop() {
             let page = self.page(number).filter(|_| visited.insert(number))?;
@@ -90,7 +91,7 @@ impl Database {
         Some(rows)
     }
 
-    /// The payload of a leaf cell, including the part in overflow pages (1.6, 1.7).
+    /// Returns the payload of a leaf cell, following overflow pages (sections 1.6 and 1.7).
     fn payload(
         &self,
         cell: &[u8],
@@ -148,8 +149,8 @@ fn record(payload: &[u8]) -> Option<Vec<String>> {
     Some(values)
 }
 
-/// The first word of each definition in a `CREATE TABLE` statement. Table constraints follow all columns, so the index
-/// of a column's name is its index in a record.
+/// Returns the first word of each definition in a `CREATE TABLE` statement. Table constraints come after all columns,
+/// so a column's index in the result is also its index in a record.
 fn column_names(sql: &str) -> Option<Vec<String>> {
     let mut depth = 0_i64;
     let definitions = sql.split_once('(')?.1.split(|c| {

@@ -1,8 +1,8 @@
-//! Stops the instances that stay on an evacuated member, and starts them again when it is restored.
+//! Stops the instances that remain on an evacuated member, and starts them again when it is restored.
 //!
-//! The engine does both where it can. Stead steps in for two cases: an evacuation mode overrides `stateful-stop` and
-//! `force-stop`, and the engine's restore gives up at the first instance that fails to start. Before either step, the instances
-//! are recorded in the member's [`Note`], so that `restore` starts them even after a failure or a crash.
+//! The engine does both where it can. Stead handles two cases itself: an evacuation mode overrides `stateful-stop` and
+//! `force-stop`, and the engine's restore aborts at the first instance that fails to start. The affected instances are
+//! added to the member's [`EvacuationRecord`] first, so that `restore` starts them even after a failure or a crash.
 
 use super::{Evacuation, EvacuationError, asking, change, listed, mark};
 use crate::{
@@ -24,10 +24,10 @@ use stead_model::instance::EVACUATE;
 use stead_os::chain;
 use stead_placement::snapshot::{InstanceId, MemberName};
 
-/// Set by the engine's own evacuation on the instances that its restore moves back.
+/// The key that the engine's own evacuation sets on instances that its restore will move back.
 const ORIGIN: &str = "volatile.evacuate.origin";
 
-/// How the engine is asked to evacuate a member.
+/// The final step of an evacuation, which stops the remaining instances and marks the member.
 pub(super) struct Shutdown {
     mode: Option<EvacuationMode>,
     running: BTreeSet<InstanceId>,
@@ -36,14 +36,14 @@ pub(super) struct Shutdown {
 }
 
 impl Shutdown {
-    /// Fails if the engine would move an instance that has to stay, and has no mode to prevent it.
+    /// Fails if the engine would move an instance that must remain and has no evacuation mode to prevent that.
     pub(super) async fn plan(client: &Client, evacuation: &Evacuation) -> Result<Self, EvacuationError> {
         let observed = async {
             let (pools, networks) = (client.storage_pools().await?, client.networks("default").await?);
             let rules = MoveRules::gather(client, &pools, &networks).await?;
             Ok((rules, client.has(Feature::EvacuationMode).await?))
         };
-        let (rules, has_mode) = observed.await.map_err(asking("ask for the pools and networks"))?;
+        let (rules, has_mode) = observed.await.map_err(asking("list the pools and networks"))?;
         let mut staying = instances(client).await?;
         staying.retain(|i| evacuation.staying.iter().any(|s| s.instance == id_of(i)));
         let moved: Vec<String> =
@@ -71,7 +71,8 @@ impl Shutdown {
         for (id, action) in &self.first {
             let stopped = client.set_instance_state(&id.project, &id.name, *action, Duration::ZERO).await;
             stopped.map_err(|e| EvacuationError::Stop { instance: id.clone(), source: Box::new(e) })?;
-            // For the engine's own restore. Stead's restore uses the note if this fails.
+            // Lets the engine's own restore start the instance. If this fails, Stead's restore still finds it in the
+            // record.
             let _ = set_last_power(client, id, "RUNNING").await;
         }
         let marked = mark(client, member, MemberAction::EvacuateAs(self.mode)).await;
@@ -84,7 +85,7 @@ impl Shutdown {
     }
 }
 
-/// Has the engine restore a member, even if one of its instances fails to start. Call [`start_noted`] afterwards.
+/// Restores a member even if one of its instances fails to start. Call [`start_recorded`] afterwards.
 pub(super) async fn restore_member(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
     let all = instances(client).await?;
     let is_deleted = |i: &&Instance| {
@@ -102,17 +103,18 @@ pub(super) async fn restore_member(client: &Client, member: &MemberName) -> Resu
         Err(e) if e.is_refusal() && !waiting.is_empty() => restore_without_starts(client, member).await?,
         restored => restored,
     };
-    restored.map_err(asking("have the server restore the member"))
+    restored.map_err(asking("restore the member"))
 }
 
-/// No instance can be started on an evacuated member, so the engine has to skip them all. The inner result is the engine's.
+/// Restores a member without letting the engine start any instance, since Stead cannot start instances itself while the
+/// member is evacuated. The inner result is that of the engine's restore.
 async fn restore_without_starts(
     client: &Client,
     member: &MemberName,
 ) -> Result<Result<(), Error>, EvacuationError> {
     let waiting = started_by_engine(&instances(client).await?, member);
     for id in &waiting {
-        // If this fails, the engine tries to start the instance, and reports the reason.
+        // If this fails, the engine tries to start the instance and reports the reason.
         let _ = set_last_power(client, id, "STOPPED").await;
     }
     let restored = mark(client, member, MemberAction::Restore).await;
@@ -122,7 +124,7 @@ async fn restore_without_starts(
     Ok(restored)
 }
 
-/// Starts the instances that a member's note lists as stopped. Returns those that fail, with the reasons; they stay in the note.
+/// Starts the instances that the member's record lists as stopped. Returns the failures, which stay in the record.
 pub(super) async fn start_noted(
     client: &Client,
     member: &MemberName,
@@ -134,7 +136,7 @@ pub(super) async fn start_noted(
     for instance in &stopped {
         let id = id_of(instance);
         if let Err(e) = client.start_instance(&id.project, &id.name, instance.stateful).await {
-            failed.push((id, format!("it does not start: {}", chain(&e))));
+            failed.push((id, format!("it failed to start: {}", chain(&e))));
         }
     }
     let has_failed = |id: &InstanceId| failed.iter().any(|(failed, _)| failed == id);
@@ -142,7 +144,7 @@ pub(super) async fn start_noted(
     Ok(failed)
 }
 
-/// The instances that the engine starts when it restores a member.
+/// Returns the instances that the engine starts when it restores a member.
 fn started_by_engine(all: &[Instance], member: &MemberName) -> BTreeSet<InstanceId> {
     all.iter()
         .filter(|i| i.location == member.0 && !power::is_running(i) && i.ran_last())
@@ -150,7 +152,7 @@ fn started_by_engine(all: &[Instance], member: &MemberName) -> BTreeSet<Instance
         .collect()
 }
 
-/// The engines allow this `volatile` key to be changed even in restricted projects.
+/// Sets the instance's last power state. The engines allow changing this `volatile` key even in restricted projects.
 async fn set_last_power(client: &Client, id: &InstanceId, power: &str) -> Result<(), Error> {
     let config = Config::from([(Instance::LAST_POWER.to_owned(), power.to_owned())]);
     client.patch_instance(&id.project, &id.name, &config, &Devices::new()).await
@@ -158,5 +160,5 @@ async fn set_last_power(client: &Client, id: &InstanceId, power: &str) -> Result
 
 async fn instances(client: &Client) -> Result<Vec<Instance>, EvacuationError> {
     let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await;
-    all.map_err(asking("ask for the cluster's instances"))
+    all.map_err(asking("list the cluster's instances"))
 }

@@ -1,14 +1,14 @@
-//! Asks a cluster how it is: the cluster if it has a majority, and each member itself.
+//! Collects health data from the cluster, if it has a quorum, and from each member directly.
 //!
-//! | asked | what it tells | Incus 6.0, 7 and LXD 5.0 |
+//! | source | provides | availability on Incus 6.0, 7 and LXD 5.0 |
 //! |---|---|---|
-//! | `GET /1.0` of each member, untrusted | process, API, clock | without a majority too |
-//! | `GET /1.0/cluster/members?recursion=1` | state, role, leader; when a member is offline, the age of its heartbeat | |
-//! | `GET /1.0?target=MEMBER` | versions; process, API and clock where only one member can be reached | |
-//! | `GET /1.0/certificates?recursion=1` | the members' own certificates | |
-//! | `nodes.heartbeat` in the database | the age of heartbeats | only on a member: its unix socket, or its program for SQL |
+//! | `GET /1.0` on each member, untrusted | daemon and API state, clock | also without a quorum |
+//! | `GET /1.0/cluster/members?recursion=1` | state, role, leader; heartbeat age of offline members | |
+//! | `GET /1.0?target=MEMBER` | versions; daemon state and clock if only one member is reachable | |
+//! | `GET /1.0/certificates?recursion=1` | the members' server certificates | |
+//! | `nodes.heartbeat` in the database | heartbeat ages | only on a member, through its unix socket or SQL command |
 //!
-//! Owns the requests and their time limits. Does not judge.
+//! The parent module evaluates the results.
 
 use super::{Seen, SeenMember};
 use crate::{daemon::rows, shell::Shell};
@@ -23,36 +23,35 @@ use stead_incus::{
 };
 use tokio::time::timeout;
 
-/// How long the database may take to list the members. An election takes a few seconds, and members without a majority are given
-/// 12 s to answer.
+/// Time allowed for listing the members. An election takes a few seconds, and members without a quorum get 12 s to
+/// respond.
 const DATABASE: Duration = Duration::from_secs(20);
 
-/// How long each further answer may take; what takes longer is not known.
+/// Timeout of every other request. Values that take longer are reported as unknown.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// How members are asked themselves.
+/// Contacts each known member directly.
 pub type Greet<'a> = &'a dyn Fn(Known) -> LocalBoxFuture<'a, Vec<(KnownMember, Contact)>>;
 
-/// How a cluster is looked at.
+/// Options for [`probe`].
 #[derive(Clone, Copy)]
 pub struct Ask<'a> {
-    /// A client of it. None: no member takes requests.
+    /// `None` if no member accepts requests.
     pub client: Option<&'a Client>,
-    /// How members are asked themselves.
     pub greet: Greet<'a>,
-    /// Where its members are remembered.
+    /// Directory for caching the member list.
     pub memory: &'a Path,
-    /// A way to run programs on members.
     pub shell: &'a dyn Shell,
 }
 
 impl std::fmt::Debug for Ask<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Ask").field("client", &self.client).finish_non_exhaustive()
+        f.debug_struct("ProbeOptions").field("client", &self.client).finish_non_exhaustive()
     }
 }
 
-/// Looks at a cluster, whose members are asked as they were last `known` if it cannot list them. Takes half a minute at most.
+/// Collects a cluster's health data within about 30 seconds. Falls back to the `known` members if the cluster cannot
+/// list them.
 pub async fn look(ask: Ask<'_>, known: Known) -> Seen {
     let without_majority = RefCell::new(None);
     let listed = match ask.client {
@@ -76,7 +75,7 @@ pub async fn look(ask: Ask<'_>, known: Known) -> Seen {
         (Some(members), Some(server)) => {
             let fingerprint = server.environment.certificate_fingerprint.clone();
             let known = Known { fingerprint, members: members.iter().map(KnownMember::of).collect() };
-            // It only helps to name members later.
+            // Best effort: the cache is only used when the cluster later has no quorum.
             let _ = known.write(&ask.memory.join(format!("{}.members", known.fingerprint)));
             known
         }
@@ -86,7 +85,8 @@ pub async fn look(ask: Ask<'_>, known: Known) -> Seen {
         Some(greeted) if listed.is_none() => greeted,
         _ => (ask.greet)(known.clone()).await,
     };
-    // A leader goes on answering for seconds after it has lost its majority; asking the members takes longer than that.
+    // A leader keeps responding for a few seconds after losing its quorum. Contacting the members took longer than
+    // that, so check again.
     let database = match (ask.client, &listed) {
         (Some(client), Some(_)) if Probed::from(greeted.as_slice()).is_lost() => {
             timeout(ANSWER, client.members()).await.is_ok_and(|again| again.is_ok())
@@ -124,7 +124,7 @@ pub async fn look(ask: Ask<'_>, known: Known) -> Seen {
     Seen { at: Timestamp::now(), database, certificate_pem, members: members.collect() }
 }
 
-/// What a cluster with a majority tells of its members, by their names.
+/// Per-member data that is available only with a quorum, keyed by member name.
 #[derive(Default)]
 struct Answers {
     through: BTreeMap<String, stead_incus::Greeting>,
@@ -153,7 +153,8 @@ impl Answers {
     }
 }
 
-/// The ages of all heartbeats. The network's API does not have them: the unix socket has, and a program on a member.
+/// Reads the heartbeat age of every member. The HTTPS API does not expose it, so this needs the unix socket or shell
+/// access.
 async fn heartbeats(client: &Client, shell: &dyn Shell, online: Vec<&str>) -> Option<BTreeMap<String, u64>> {
     if let Endpoint::Unix(_) = client.endpoint() {
         return client.heartbeat_ages().await.ok();
@@ -168,12 +169,13 @@ async fn heartbeats(client: &Client, shell: &dyn Shell, online: Vec<&str>) -> Op
     Some(ages_in_table(&ran.stdout))
 }
 
-/// The rows `| node1 | 2480 |` of the table that the engines' programs for SQL print.
+/// Parses rows such as `| node1 | 2480 |` from the output of the engines' SQL command.
 pub fn ages_in_table(text: &str) -> BTreeMap<String, u64> {
     rows(text).filter_map(|row| Some(((*row.first()?).to_owned(), row.get(1)?.parse().ok()?))).collect()
 }
 
-/// Milliseconds in what engines say of a member that is offline: `No heartbeat for 1m2.5s (2026-…)`, the time as Go writes it.
+/// Parses the heartbeat age in milliseconds from an offline member's status message, such as `No heartbeat for 1m2.5s
+/// (2026-…)`. The duration is in Go's format.
 pub fn age_in_message(message: &str) -> Option<u64> {
     let mut rest = message.strip_prefix("No heartbeat for ")?.split(' ').next()?;
     let mut ms = 0.0;

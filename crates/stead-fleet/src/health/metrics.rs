@@ -1,11 +1,11 @@
-//! The health of a cluster as Prometheus reads it.
+//! Exports a cluster's health as Prometheus metrics.
 //!
-//! Owns the names of the measurements, which dashboards depend on. What is not known has no sample.
+//! Dashboards depend on the metric names. Unknown values produce no sample.
 
 use super::{Api, Health, Role};
 use std::fmt::Write as _;
 
-/// In Prometheus' text format, version 0.0.4.
+/// Renders the metrics in the Prometheus text format, version 0.0.4.
 pub fn text(health: &Health) -> String {
     let mut text = String::new();
     let mut family = |name: &str, help: &str, samples: Vec<(String, String)>| {
@@ -19,42 +19,42 @@ pub fn text(health: &Health) -> String {
     };
     let one = |value: String| vec![(String::new(), value)];
     let flag = |yes: bool| u8::from(yes).to_string();
-    family("health", "0 well, 1 warning, 2 critical, 3 unknown.", one(health.level.exit_code().to_string()));
+    family("health", "Overall health: 0 healthy, 1 warning, 2 critical, 3 unknown.", one(health.level.exit_code().to_string()));
     let quorum = health.quorum;
     family(
         "quorum",
-        "Whether the cluster's database answers.",
+        "Whether the cluster has a quorum.",
         quorum.holds.map_or(vec![], |h| one(flag(h))),
     );
-    family("voters", "Members that vote in the cluster's database.", one(quorum.voters.to_string()));
-    family("voters_answering", "Voters whose API answers.", one(quorum.answering.to_string()));
-    family("voters_spare", "Voters that may be lost before the quorum is.", one(quorum.may_lose.to_string()));
+    family("voters", "Number of database voters.", one(quorum.voters.to_string()));
+    family("voters_answering", "Number of voters whose API is responding.", one(quorum.answering.to_string()));
+    family("voters_spare", "Number of voters that can fail without loss of quorum.", one(quorum.may_lose.to_string()));
     let expires = health.certificate_expires.map_or(vec![], |at| one(at.as_second().to_string()));
-    family("certificate_expiry_timestamp_seconds", "When the cluster's certificate expires.", expires);
+    family("certificate_expiry_timestamp_seconds", "Expiry time of the cluster certificate.", expires);
     let mut each = |name: &str, help: &str, value: &dyn Fn(&super::MemberHealth) -> Option<String>| {
         let samples = health.members.iter().filter_map(|m| Some((labels(&[("member", &m.name)]), value(m)?)));
         family(name, help, samples.collect());
     };
-    each("member_up", "Whether the member's API answers.", &|m| Some(flag(m.api? == Api::Ready)));
+    each("member_up", "Whether the member's API is responding.", &|m| Some(flag(m.api? == Api::Ready)));
     each("member_online", "Whether the cluster lists the member as online.", &|m| {
         Some(flag(m.state.as_deref()? == "online"))
     });
     each("member_evacuated", "Whether the member is evacuated.", &|m| {
         Some(flag(m.state.as_deref()? == "evacuated"))
     });
-    each("member_votes", "Whether the member votes in the cluster's database.", &|m| {
+    each("member_votes", "Whether the member is a database voter.", &|m| {
         Some(flag(m.role?.votes()))
     });
-    each("member_leads", "Whether the member leads the cluster's database.", &|m| {
+    each("member_leads", "Whether the member is the database leader.", &|m| {
         Some(flag(m.role? == Role::Leader))
     });
     each("member_heartbeat_age_seconds", "Time since the member's last heartbeat.", &|m| {
         Some(format!("{:.3}", m.heartbeat_age_ms? as f64 / 1e3))
     });
-    each("member_clock_ahead_seconds", "How far the member's clock is ahead of the median.", &|m| {
+    each("member_clock_ahead_seconds", "Offset of the member's clock from the cluster median.", &|m| {
         Some(m.clock_ahead_s?.to_string())
     });
-    each("member_certificate_expiry_timestamp_seconds", "When the member's own certificate expires.", &|m| {
+    each("member_certificate_expiry_timestamp_seconds", "Expiry time of the member's server certificate.", &|m| {
         Some(m.certificate_expires?.as_second().to_string())
     });
     let info = health.members.iter().filter_map(|m| {
@@ -77,7 +77,7 @@ mod tests {
     use super::super::{Level, MemberHealth, Quorum};
     use super::*;
 
-    /// The engines' own reader of this format takes it.
+    /// Checks the output with the parser that also reads the engines' metrics.
     #[test]
     fn it_is_in_the_format_and_leaves_out_what_is_unknown() {
         let member = |name: &str, api| MemberHealth {

@@ -1,7 +1,7 @@
-//! Whether a cluster is well: what was seen of each member ([`look`]), judged without asking anybody ([`judge`]).
+//! Evaluates the health of a cluster.
 //!
-//! Owns the values, the thresholds and the judgement. Its text for Prometheus is in [`metrics`], the requests are in [`look`]. What an
-//! engine does not report is `None`, never a guess.
+//! [`probe()`] collects the data and [`evaluate`] applies the thresholds without any I/O. [`metrics`] exports the
+//! result for Prometheus. Values that the engine does not report are `None` and are never guessed.
 
 pub mod look;
 pub mod metrics;
@@ -21,59 +21,55 @@ use stead_incus::{
     types::Member,
 };
 
-/// Clocks this far apart, in seconds, are reported. A member counts as offline 20 s after its last heartbeat, whose time is taken from
-/// another member's clock; and the header that shows a clock has whole seconds only.
+/// Clock skew, in seconds, that causes a warning. A member is marked offline 20 s after its last heartbeat, measured
+/// with another member's clock. The `Date` header that reveals a clock has a resolution of one second.
 const CLOCKS_APART_S: i64 = 5;
 
-/// A certificate that expires within so many seconds is reported: 30 days.
+/// A certificate that expires within 30 days causes a warning.
 const EXPIRES_SOON_S: i64 = 30 * 86_400;
 
-/// What was seen of a cluster.
+/// The raw health data of a cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Seen {
-    /// When.
     pub at: Timestamp,
-    /// Whether its database answered, which needs a majority.
+    /// Whether the database responded, which requires a quorum.
     pub database: bool,
-    /// The certificate that all members share, PEM.
+    /// The cluster certificate.
     pub certificate_pem: Option<String>,
-    /// Its members.
     pub members: Vec<SeenMember>,
 }
 
-/// What was seen of a member.
+/// The raw health data of a member.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SeenMember {
-    /// Its name, and whether it votes, as last known.
+    /// The member's name and last known voter status.
     pub known: KnownMember,
-    /// How it answers itself; `None`: it was not asked.
+    /// The result of contacting the member directly, or `None` if that was not attempted.
     pub contact: Option<Contact>,
-    /// As the cluster lists it.
+    /// The member's entry in the cluster's member list.
     pub listed: Option<Member>,
-    /// Its answer through another member.
+    /// The member's response to a request forwarded by another member.
     pub through: Option<Greeting>,
-    /// Milliseconds since its last heartbeat.
     pub heartbeat_age_ms: Option<u64>,
-    /// Its own certificate, by which the others know it, PEM.
+    /// The server certificate that identifies the member to its peers.
     pub certificate_pem: Option<String>,
 }
 
-/// How bad it is. Ordered.
+/// The severity of a problem, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Level {
-    /// Nothing is wrong.
     Well,
-    /// Nobody can say.
+    /// No member could be reached.
     Unknown,
-    /// It works, and needs attention.
+    /// The cluster works but needs attention.
     Warning,
-    /// Something does not work.
+    /// Part of the cluster does not work.
     Critical,
 }
 
 impl Level {
-    /// The exit code that monitoring systems expect of a check.
+    /// Returns the Nagios-style exit code that monitoring systems expect.
     pub fn exit_code(self) -> u8 {
         match self {
             Self::Well => 0,
@@ -87,7 +83,7 @@ impl Level {
 impl fmt::Display for Level {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Well => "well",
+            Self::Well => "healthy",
             Self::Unknown => "unknown",
             Self::Warning => "warning",
             Self::Critical => "critical",
@@ -95,17 +91,16 @@ impl fmt::Display for Level {
     }
 }
 
-/// A member's API.
+/// The state of a member's API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Api {
-    /// It answers.
     Ready,
-    /// Its daemon runs, and its API does not answer yet.
+    /// The daemon is running but its API is not ready.
     Starting,
-    /// Its host answers, and its daemon does not run.
+    /// The host is reachable but the daemon is not running.
     Down,
-    /// Its host does not answer.
+    /// The host is unreachable.
     Silent,
 }
 
@@ -120,17 +115,15 @@ impl fmt::Display for Api {
     }
 }
 
-/// A member's part in the cluster's database.
+/// A member's role in the cluster's database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// It votes, and leads.
     Leader,
-    /// It votes.
     Voter,
-    /// It has a copy, and becomes a voter when one is lost.
+    /// Replicates the database and is promoted when a voter is lost.
     StandBy,
-    /// It has no copy.
+    /// Does not hold the database.
     None,
 }
 
@@ -144,7 +137,7 @@ impl Role {
             () => Self::None,
         }
     }
-    /// Whether a majority of these is needed.
+    /// Returns whether this role counts towards the quorum.
     pub fn votes(self) -> bool {
         matches!(self, Self::Leader | Self::Voter)
     }
@@ -161,22 +154,19 @@ impl fmt::Display for Role {
     }
 }
 
-/// A member. `None` is what is not known.
+/// The health of a member. Unknown values are `None`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MemberHealth {
-    /// Its name.
     pub name: String,
-    /// Whether its API answers.
     pub api: Option<Api>,
-    /// What the cluster says of it, in lower case: `online`, `offline`, `evacuated`, `blocked`.
+    /// The status that the cluster reports, in lower case: `online`, `offline`, `evacuated` or `blocked`.
     pub state: Option<String>,
-    /// Its part in the database. Without a majority: its last known part.
+    /// The database role. Without a quorum, this is the last known role.
     pub role: Option<Role>,
-    /// Milliseconds since its last heartbeat.
     pub heartbeat_age_ms: Option<u64>,
-    /// Seconds that its clock is ahead of the cluster's median.
+    /// Offset of the member's clock from the cluster median.
     pub clock_ahead_s: Option<i64>,
-    /// When its own certificate expires.
+    /// Expiry time of the member's server certificate.
     pub certificate_expires: Option<Timestamp>,
     /// Version of the engine.
     pub version: Option<String>,
@@ -184,43 +174,39 @@ pub struct MemberHealth {
     pub kernel: Option<String>,
 }
 
-/// The voters of the cluster's database.
+/// The state of the database quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Quorum {
-    /// Whether the database answers; `None`: nobody could be asked.
+    /// Whether the database responds, or `None` if no member could be reached.
     pub holds: Option<bool>,
-    /// Members that vote.
     pub voters: usize,
-    /// Those of them whose API answers.
+    /// Number of voters whose API responds.
     pub answering: usize,
-    /// How many must answer.
+    /// Number of voters required for a quorum.
     pub needed: usize,
-    /// How many more may be lost.
+    /// Number of additional voters that can fail without loss of quorum.
     pub may_lose: usize,
 }
 
 impl Quorum {
-    /// Of members that vote and members of these that answer.
     pub fn of(voters: usize, answering: usize, holds: Option<bool>) -> Self {
         let needed = voters / 2 + 1;
         Self { holds, voters, answering, needed, may_lose: answering.saturating_sub(needed) }
     }
 }
 
-/// Something that is wrong.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Problem {
-    /// How bad it is.
     pub level: Level,
-    /// The member that it is about.
+    /// The affected member, if the problem is not cluster-wide.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member: Option<String>,
-    /// What it is.
+    /// The description. For a member, it is a predicate that follows the member's name.
     pub text: String,
 }
 
 impl Problem {
-    /// What is wrong with whom.
+    /// Returns the description, prefixed with the member's name if there is one.
     pub fn sentence(&self) -> String {
         match &self.member {
             Some(member) => format!("{member} {}", self.text),
@@ -238,28 +224,25 @@ impl fmt::Display for Problem {
 /// The health of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Health {
-    /// The worst of its problems.
+    /// The severity of the worst problem.
     pub level: Level,
-    /// Its database's voters.
     pub quorum: Quorum,
-    /// The member that leads the database.
+    /// Name of the database leader.
     pub leader: Option<String>,
-    /// When the certificate expires that all members share.
+    /// Expiry time of the cluster certificate.
     pub certificate_expires: Option<Timestamp>,
-    /// Its members.
     pub members: Vec<MemberHealth>,
-    /// What is wrong, the worst first.
+    /// All problems, most severe first.
     pub problems: Vec<Problem>,
 }
 
 impl Health {
-    /// A member.
     pub fn member(&self, name: &str) -> Option<&MemberHealth> {
         self.members.iter().find(|m| m.name == name)
     }
 }
 
-/// Judges what was seen.
+/// Evaluates raw health data.
 pub fn judge(seen: &Seen) -> Health {
     let clocks: BTreeMap<&str, i64> = seen
         .members
@@ -316,58 +299,58 @@ fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
     let Quorum { holds, voters, answering, needed, .. } = health.quorum;
     match holds {
         Some(true) if health.leader.is_none() => {
-            add(Level::Warning, None, "no member leads the cluster's database at the moment".to_owned());
+            add(Level::Warning, None, "the cluster's database currently has no leader".to_owned());
         }
         Some(true) => {}
         Some(false) if answering >= needed && voters > 0 => {
             add(
                 Level::Critical,
                 None,
-                "the cluster's database does not answer, though a majority of its members does".to_owned(),
+                "the cluster's database is not responding, although a majority of its voters is".to_owned(),
             );
         }
         Some(false) => add(
             Level::Critical,
             None,
             format!(
-                "the cluster has no quorum: {answering} of {voters} voters answer, and {needed} are needed"
+                "the cluster has no quorum: {answering} of {voters} voters are responding, but {needed} are required"
             ),
         ),
-        None => add(Level::Unknown, None, "no member can be asked".to_owned()),
+        None => add(Level::Unknown, None, "no member is reachable".to_owned()),
     }
     for m in &health.members {
         let state = m.state.as_deref().unwrap_or_default();
-        // Whoever evacuates a member may switch it off.
+        // An evacuated member may have been powered off on purpose.
         let away = if state == "evacuated" { Level::Warning } else { Level::Critical };
         match m.api {
             Some(Api::Ready) if state == "offline" => {
-                add(Level::Critical, Some(m), "answers, but its heartbeats do not arrive".to_owned());
+                add(Level::Critical, Some(m), "is responding, but its heartbeats are not reaching the leader".to_owned());
             }
             Some(Api::Ready) | None => {}
-            // Where the database is gone, no API gets ready: that has been said.
+            // No API becomes ready without a quorum, and that is already reported.
             Some(Api::Starting) if holds == Some(false) => {}
             Some(Api::Starting) => add(
                 Level::Warning,
                 Some(m),
-                "runs its daemon, whose API does not answer yet: it starts, or waits for other members to be upgraded".to_owned(),
+                "is not ready: its daemon is starting or is waiting for other members to be upgraded".to_owned(),
             ),
-            Some(Api::Down) => add(away, Some(m), "does not run its daemon".to_owned()),
-            Some(Api::Silent) if holds.is_some() => add(away, Some(m), "does not answer".to_owned()),
+            Some(Api::Down) => add(away, Some(m), "is reachable, but its daemon is not running".to_owned()),
+            Some(Api::Silent) if holds.is_some() => add(away, Some(m), "is unreachable".to_owned()),
             Some(Api::Silent) => {}
         }
         if state == "blocked" {
-            add(Level::Warning, Some(m), "is blocked: it must be upgraded as the others were".to_owned());
+            add(Level::Warning, Some(m), "is blocked until it is upgraded to the version of the other members".to_owned());
         }
         if let Some(ahead) = m.clock_ahead_s.filter(|s| s.abs() > CLOCKS_APART_S) {
             let way = if ahead > 0 { "ahead of" } else { "behind" };
-            add(Level::Warning, Some(m), format!("has a clock {} s {way} the others", ahead.abs()));
+            add(Level::Warning, Some(m), format!("has a clock that is {} s {way} the other members", ahead.abs()));
         }
         if let Some((level, when)) = m.certificate_expires.and_then(|at| expiry(at, now)) {
             add(level, Some(m), format!("has a certificate that {when}"));
         }
     }
     if let Some((level, when)) = health.certificate_expires.and_then(|at| expiry(at, now)) {
-        add(level, None, format!("the certificate of the cluster {when}"));
+        add(level, None, format!("the cluster certificate {when}"));
     }
     let versions: BTreeSet<&str> = health.members.iter().filter_map(|m| m.version.as_deref()).collect();
     if versions.len() > 1 {
@@ -375,13 +358,13 @@ fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
         add(
             Level::Warning,
             None,
-            format!("members run different versions of the engine: {}", versions.join(", ")),
+            format!("members run different engine versions: {}", versions.join(", ")),
         );
     }
     found
 }
 
-/// Whether a certificate that expires `at` is to be reported, and how.
+/// Returns the level and description of the problem if a certificate that expires `at` should be reported.
 fn expiry(at: Timestamp, now: Timestamp) -> Option<(Level, String)> {
     let left_s = at.as_second() - now.as_second();
     match left_s {
@@ -408,27 +391,27 @@ fn api(m: &SeenMember) -> Option<Api> {
     }
 }
 
-/// Seconds that a server's clock is ahead of this host's.
+/// Returns the offset of a server's clock from this host's, in seconds.
 fn clock_ahead_s(greeting: &Greeting) -> Option<i64> {
     let theirs = rfc2822::DateTimeParser::new().parse_timestamp(greeting.date.as_deref()?).ok()?;
     let ours = Timestamp::try_from(greeting.answered_at).ok()?;
     Some(theirs.as_second() - ours.as_second())
 }
 
-/// The lower of the two in the middle; none of fewer than two, which say nothing of each other.
+/// Returns the lower median, or `None` if there are fewer than two values to compare.
 fn median(mut all: Vec<i64>) -> Option<i64> {
     all.sort_unstable();
     (all.len() > 1).then(|| all[(all.len() - 1) / 2])
 }
 
-/// When a certificate (PEM) expires.
+/// Returns the expiry time of a PEM certificate.
 fn expires(pem: &str) -> Option<Timestamp> {
     let der = tls::certificate_from_pem(pem).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
     Timestamp::from_second(certificate.validity().not_after.timestamp()).ok()
 }
 
-/// A day, as certificates are shown.
+/// Formats a timestamp as a UTC date.
 pub fn day(at: Timestamp) -> String {
     at.to_zoned(TimeZone::UTC).strftime("%Y-%m-%d").to_string()
 }
@@ -441,7 +424,7 @@ mod tests {
 
     const NOW: i64 = 1_800_000_000;
 
-    /// Pairs of a member's name with what is special: a role, an API state, `ahead`, `old`.
+    /// Builds an observation from member names and flags, such as a role, an API state, `ahead` or `old`.
     fn seen(database: bool, members: &[(&str, &[&str])]) -> Seen {
         let member = |(name, special): &(&str, &[&str])| {
             let is = |what: &str| special.contains(&what);
@@ -509,7 +492,7 @@ mod tests {
     fn each_fault_has_its_name() {
         assert_eq!(
             said(true, &[("a", &["leader"]), ("b", &[]), ("c", &[])]),
-            "well (3 of 3, 1 may be lost)\n"
+            "healthy (3 of 3, 1 may be lost)\n"
         );
         assert_eq!(
             said(
@@ -521,16 +504,14 @@ mod tests {
                     ("d", &["spare", "old"])
                 ]
             ),
-            "critical (2 of 3, 0 may be lost)\n\
-             critical: b does not run its daemon\n\
-             warning: c has a clock 9 s ahead of the others\n\
-             warning: members run different versions of the engine: 6.0.3, 6.0.4\n"
+            "critical (2 of 3, 0 may be lost)\ncritical: b is reachable, but its daemon is not \
+             running\nwarning: c has a clock that is 9 s ahead of the other members\nwarning: members run \
+             different engine versions: 6.0.3, 6.0.4\n"
         );
         assert_eq!(
             said(true, &[("a", &["leader"]), ("b", &["silent", "evacuated"]), ("c", &["starting"])]),
-            "warning (1 of 3, 0 may be lost)\n\
-             warning: b does not answer\n\
-             warning: c runs its daemon, whose API does not answer yet: it starts, or waits for other members to be upgraded\n"
+            "warning (1 of 3, 0 may be lost)\nwarning: b is unreachable\nwarning: c is not ready: its \
+             daemon is starting or is waiting for other members to be upgraded\n"
         );
     }
 
@@ -538,17 +519,16 @@ mod tests {
     fn without_a_majority_or_an_answer() {
         assert_eq!(
             said(false, &[("a", &[]), ("b", &["refused"]), ("c", &["starting"])]),
-            "critical (1 of 3, 0 may be lost)\n\
-             critical: the cluster has no quorum: 1 of 3 voters answer, and 2 are needed\n\
-             critical: b does not run its daemon\n"
+            "critical (1 of 3, 0 may be lost)\ncritical: the cluster has no quorum: 1 of 3 voters are \
+             responding, but 2 are required\ncritical: b is reachable, but its daemon is not running\n"
         );
         assert_eq!(
             said(false, &[("a", &["silent"]), ("b", &["silent"])]),
-            "unknown (0 of 2, 0 may be lost)\nunknown: no member can be asked\n"
+            "unknown (0 of 2, 0 may be lost)\nunknown: no member is reachable\n"
         );
         assert!(
             said(false, &[("a", &[]), ("b", &[]), ("c", &[])])
-                .contains("though a majority of its members does")
+                .contains("although a majority of its voters is")
         );
     }
 

@@ -1,5 +1,5 @@
-//! Waits for operations that are running on an instance. Operations have no timeout of their own, so every wait here has one,
-//! and is reported.
+//! Waits for operations that are running on an instance. The engine's operations never time out, so every wait here has
+//! its own timeout and is reported to the user.
 
 use super::{
     Event,
@@ -11,7 +11,7 @@ use stead_incus::{Client, Error, Scope, client::TRANSFER_TIMEOUT, types::Operati
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Shorter waits are normal and are not reported.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
-/// The lower bound of a wait, however short the stop timeout is: enough for an ordinary start or snapshot.
+/// Minimum timeout regardless of the stop timeout, long enough for an ordinary start or snapshot.
 const MIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Descriptions of exec and console sessions. They end when the instance stops, so a move does not wait for them.
@@ -19,10 +19,7 @@ const SESSIONS: [&str; 2] = ["Executing command", "Showing console"];
 /// Descriptions of the operations that transfer an instance.
 const TRANSFERS: [&str; 3] = ["Creating instance", "Live-migrating instance", "Migrating instance"];
 
-/// Whether an operation other than an exec or console session is running on an instance.
-///
-/// # Errors
-/// The cluster does not answer.
+/// Returns whether an operation other than an exec or console session is running on an instance.
 pub async fn is_busy(client: &Client, project: &str, name: &str) -> Result<bool, Error> {
     Ok(!operations(client, project, name).await?.is_empty())
 }
@@ -43,7 +40,7 @@ async fn operations(client: &Client, project: &str, name: &str) -> Result<Vec<Op
 }
 
 impl<F: Fn(Event)> Mover<'_, F> {
-    /// Waits until no operation is running on an instance, at most for the stop timeout.
+    /// Waits, for at most the stop timeout, until no operation is running on an instance.
     pub(super) async fn settled(&self, project: &str, name: &str) -> Result<(), RetryReason> {
         self.await_operations(project, name, self.limits.stop_timeout.max(MIN_TIMEOUT), |_| true).await
     }

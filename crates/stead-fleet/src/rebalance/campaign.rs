@@ -1,4 +1,5 @@
-//! A whole rebalance: finish what an earlier run began, then plan and carry out, within windows, until nothing is left.
+//! Runs a complete rebalance: finishes interrupted moves, then plans and executes moves within the maintenance windows
+//! until none are left.
 
 use super::{Clock, Event, Executor, Limits, Opening, Outcome, Summary, warm::saved_settings};
 use crate::{
@@ -21,39 +22,34 @@ use stead_model::{
 use stead_placement::{Plan, Policy, plan::Move, snapshot::InstanceId};
 use tokio::sync::watch;
 
-/// How often the clock is read while a window is waited for: it may be set, or the host may have slept.
+/// Interval for rereading the clock while waiting for a window. The clock may be adjusted, or the host may be
+/// suspended.
 const LOOK: Duration = Duration::from_secs(30);
 
-/// How often instances are planned anew because a member would not take them.
+/// Maximum number of times to replan because a target rejected an instance.
 const DETOURS: usize = 3;
 
-/// What is done while no window is open.
+/// What to do when no maintenance window is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outside {
-    /// Wait for the next one.
+    /// Wait for the next window.
     Wait,
-    /// Begin nothing, and end.
+    /// Return without starting any move.
     End,
 }
 
-/// A rebalance.
+/// The parameters of a rebalance.
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
-    /// The cluster.
     pub client: &'a Client,
-    /// What is wanted of placement.
     pub policy: &'a Policy,
-    /// What the moves are for.
     pub aim: &'a Aim,
-    /// When moves may begin; none: at any time.
+    /// The windows in which moves may start. If empty, moves may start at any time.
     pub windows: &'a [Window],
-    /// What is done outside them.
     pub outside: Outside,
-    /// How moves are carried out.
     pub limits: &'a Limits,
-    /// The directory of journals, and of the memory of members.
+    /// The directory that holds journals and cached member lists.
     pub journals: &'a Path,
-    /// A way to run programs on members.
     pub shell: &'a dyn Shell,
 }
 
@@ -66,49 +62,41 @@ impl std::fmt::Debug for Request<'_> {
     }
 }
 
-/// What a rebalance came to.
+/// The result of a rebalance.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Report {
-    /// The last plan.
+    /// The last plan that was computed.
     pub plan: Plan,
-    /// Each move and how it ended, resumed ones first.
+    /// The outcome of each move, starting with resumed moves.
     pub summary: Summary,
 }
 
-/// Why there was no rebalance, or no further one.
 #[derive(Debug, thiserror::Error)]
 pub enum RebalanceError {
-    /// The server cannot be asked which cluster it is of.
-    #[error("cannot ask the server for its cluster")]
+    #[error("cannot get the server's information")]
     Server(#[source] Box<Error>),
-    /// There is no plan.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// The journal cannot be read or written.
     #[error(transparent)]
     Journal(#[from] JournalError),
-    /// A newer release began a move that this one cannot finish.
+    /// A newer release started a move that this release cannot finish.
     #[error("cannot read {IDENTITY} of {instance}")]
     Record {
-        /// The instance.
         instance: InstanceId,
-        /// The version that was found.
         #[source]
         source: NewerFormat,
     },
-    /// The rate cannot be kept: nobody knows how much the moves copy.
+    /// The bandwidth limit cannot be enforced because some instances' sizes are unknown.
     #[error(
-        "the sizes of {} are unknown, so a rate of {mib_per_s} MiB/s cannot be kept",
+        "cannot enforce a limit of {mib_per_s} MiB/s: the sizes of {} are unknown",
         instances.join(", ")
     )]
     UnknownSizes {
-        /// Instances that would be moved.
         instances: Vec<String>,
-        /// The rate.
         mib_per_s: u64,
     },
     /// No longer returned: an unfinished move is reported in [`Summary::owed`], and other moves continue.
-    #[error("moves that an earlier run began cannot be finished yet, so no other is begun: {}", .0.join(", "))]
+    #[error("cannot start new moves until these interrupted moves are finished: {}", .0.join(", "))]
     Unfinished(Vec<String>),
 }
 
@@ -128,21 +116,20 @@ impl Failure for RebalanceError {
             Self::Plan(source) => source.hint(),
             Self::Journal(source) => source.hint(),
             Self::UnknownSizes { .. } => Some(
-                "give a way to measure them (--cluster, or --shell 'ssh root@{member}'), set the size of their root \
-                 disks, or leave --bandwidth out"
+                "allow measuring them with --cluster or --shell 'ssh root@{member}', set a size on their \
+                 root disks, or omit --bandwidth"
                     .into(),
             ),
             Self::Record { .. } => None,
-            Self::Unfinished(_) => Some("run the same command again when all members answer".into()),
+            Self::Unfinished(_) => Some("rerun the command when all members are responding".into()),
         }
     }
 }
 
-/// Rebalances. `stop`: true when no further move is to begin; moves that run are ended. `tell`: is called with what
-/// happens.
+/// Rebalances a cluster and reports progress to `emit`. Once `stop` is true, running moves finish and no new ones
+/// start.
 ///
-/// # Errors
-/// [`RebalanceError`]. A move that fails is no error: the others go on, and the report says so.
+/// A failed move is listed in the report and is not an error; the other moves continue.
 pub async fn rebalance(
     request: Request<'_>,
     clock: Clock<'_>,
@@ -156,9 +143,9 @@ pub async fn rebalance(
     let executor =
         Executor::new(client, journal, &past, limits.clone(), clock, stop.clone(), &tell).with_shell(shell);
     let mut summary = Box::pin(executor.resume(past.unfinished)).await?;
-    // These are reported as instances to start.
+    // Unfinished moves are reported as pending restarts instead.
     summary.moves.retain(|(_, outcome)| !matches!(outcome, Outcome::Unfinished(_)));
-    // The first plan knows the members that refused an instance just now.
+    // Reset the flag: the first plan already takes these rejections into account.
     executor.obstructed();
     Box::pin(executor.pay()).await?;
     Box::pin(executor.tidy()).await?;
@@ -166,7 +153,7 @@ pub async fn rebalance(
     let mut detours = 0;
     loop {
         let opening = opening(&request, clock, &mut stop, &tell).await;
-        // Time has passed, and what an earlier run left on its way has changed the cluster: the plan is made now.
+        // Plan only now, because the wait and the resumed moves may have changed the cluster.
         let learned = executor.learned();
         let asking = Asking { memory: Some(request.journals), tell: &waits };
         let sight = Sight { asking, shell, learned: &learned };
@@ -179,7 +166,7 @@ pub async fn rebalance(
         let left = moves.iter().any(|(_, o)| *o == Outcome::Left);
         let unfinished = moves.iter().any(|(_, o)| matches!(o, Outcome::Unfinished(_)));
         let waits = request.outside == Outside::Wait;
-        // What is planned again has no outcome yet.
+        // Moves that will be replanned have no final outcome yet.
         let obstructed = executor.obstructed();
         let has_ended = |(m, o): &(Move, Outcome)| *o != Outcome::Left && !obstructed.contains(&m.instance);
         if closed && left && waits && !stopped && !unfinished {
@@ -188,7 +175,7 @@ pub async fn rebalance(
             continue;
         }
         if !obstructed.is_empty() && detours < DETOURS && !closed && !stopped && !unfinished {
-            // Another member may take what this one would not.
+            // Another member may accept the instance that this target rejected.
             detours += 1;
             tell(Event::GoesRound);
             moves.retain(has_ended);
@@ -206,9 +193,9 @@ pub async fn rebalance(
     }
 }
 
-/// Fails if an instance carries the record of a move that a newer release began.
+/// Fails if an instance carries the record of a move that a newer release started.
 pub(crate) async fn check_records(client: &Client) -> Result<(), RebalanceError> {
-    // Planning explains why a cluster does not answer, and each move reads its own record again.
+    // Ignore a failure here: planning reports it with more detail, and each move rereads its own record.
     let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await.unwrap_or_default();
     all.iter().try_for_each(|instance| match saved_settings(&instance.config) {
         Err(FormatError::Newer(source)) => Err(RebalanceError::Record { instance: id_of(instance), source }),
@@ -216,7 +203,7 @@ pub(crate) async fn check_records(client: &Client) -> Result<(), RebalanceError>
     })
 }
 
-/// A limit on the rate needs the sizes of all that is moved.
+/// Fails if a bandwidth limit is set and the size of a moved instance is unknown.
 fn is_measured(plan: &Plan, limits: &Limits) -> Result<(), RebalanceError> {
     let Some(rate) = limits.mib_per_s else { return Ok(()) };
     let unknown = plan.moves.iter().filter(|m| m.size_mib.is_none());
@@ -227,7 +214,7 @@ fn is_measured(plan: &Plan, limits: &Limits) -> Result<(), RebalanceError> {
     }
 }
 
-/// Waits for a window if that was asked for.
+/// Returns the period in which moves may start, waiting for the next window if the request allows it.
 pub(crate) async fn opening(
     request: &Request<'_>,
     clock: Clock<'_>,

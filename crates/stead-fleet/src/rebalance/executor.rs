@@ -1,4 +1,4 @@
-//! One plan: its moves in their order, as many at once as allowed.
+//! Executes the moves of one plan in dependency order, within the concurrency and bandwidth limits.
 
 use super::{
     Clock, Event, Limits, Outcome, Summary,
@@ -25,31 +25,28 @@ use stead_placement::{
 };
 use tokio::sync::watch;
 
-/// When moves may begin.
+/// The period in which moves may start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Opening {
-    /// At any time.
     Always,
-    /// Before this moment.
     Until(Timestamp),
-    /// Not now.
     NotNow,
 }
 
-/// Pause between two looks at instances that may stop yet.
+/// Interval for checking instances whose shutdown timed out.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Carries moves out.
+/// Executes moves and records them in the journal.
 pub struct Executor<'a, F> {
     mover: Mover<'a, F>,
     stop: watch::Receiver<bool>,
-    /// In seconds since 1970.
+    /// Unix time at which this run started.
     began_s: u64,
 }
 
 impl<'a, F: Fn(Event)> Executor<'a, F> {
-    /// `past`: what earlier runs left. `stop`: true when no further move is to begin; those that run are ended. `tell`: is
-    /// called with what happens.
+    /// Creates an executor that continues from the journal's `state`. Once `stop` is true, running moves finish and no
+    /// new ones start. Progress is reported to `emit`.
     pub fn new(
         client: &'a Client,
         journal: Journal,
@@ -74,19 +71,19 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         Self { mover, stop, began_s: now_s(clock) }
     }
 
-    /// With a way to run programs on members: their disks are looked at before a move.
+    /// Enables shell access, which lets the preflight check inspect the target's disk.
     #[must_use]
     pub fn with_shell(mut self, shell: &'a dyn Shell) -> Self {
         self.mover.shell = shell;
         self
     }
 
-    /// Brings moves that an earlier run began to their end. Whether asked to stop or not: until this is done an instance
-    /// may be stopped that should run. A move that cannot be finished now does not block others: its instance joins
-    /// [`Self::owed`].
+    /// Finishes the moves that an earlier run started. This ignores `stop`, because their instances may be down until
+    /// it completes. A move that cannot be finished now is added to [`Self::pending_restarts`] and does not block the
+    /// others.
     ///
     /// # Errors
-    /// The journal cannot be written. A move that fails is no error.
+    /// Fails only if the journal cannot be written.
     pub async fn resume(&self, unfinished: Vec<Unfinished>) -> Result<Summary, JournalError> {
         let mover = &self.mover;
         let mut summary = Summary::default();
@@ -107,10 +104,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         unwritten.map_or(Ok(summary), Err)
     }
 
-    /// Starts what earlier runs left stopped.
-    ///
-    /// # Errors
-    /// The journal cannot be written. What still cannot be started is no error: [`Self::owed`].
+    /// Starts the instances that earlier runs left stopped. Those that still fail remain in [`Self::pending_restarts`].
     pub async fn pay(&self) -> Result<(), JournalError> {
         let debts: Vec<Debt> = self.mover.owed.borrow().values().cloned().collect();
         for debt in debts {
@@ -119,11 +113,8 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         Ok(())
     }
 
-    /// Removes what is left of copies that nobody continues, as those of another operator, and starts what these moves have stopped.
-    /// What cannot be removed yet is left to the next run.
-    ///
-    /// # Errors
-    /// The journal cannot be written.
+    /// Cleans up after abandoned copy-and-refresh moves, such as another operator's, and starts the instances that they
+    /// stopped. Anything that cannot be removed yet is left for the next run.
     pub async fn tidy(&self) -> Result<(), JournalError> {
         let all = self.mover.client.list_instances(Scope::AllProjects, Detail::Settings, None).await;
         let all = all.unwrap_or_default();
@@ -170,11 +161,8 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         Ok(())
     }
 
-    /// Starts what this run told to shut down and what does so after its time was over. It waits as long again: a shutdown
-    /// cannot be called off.
-    ///
-    /// # Errors
-    /// The journal cannot be written.
+    /// Restarts instances that stop after their shutdown timed out. A shutdown cannot be cancelled, so this watches
+    /// them for one more stop timeout.
     pub async fn catch_late_stops(&self) -> Result<(), JournalError> {
         let mover = &self.mover;
         let mut told = false;
@@ -187,7 +175,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
             }
             if !std::mem::replace(&mut told, true) {
                 let names: Vec<String> = late.iter().map(|d| d.instance.to_string()).collect();
-                let text = format!("waiting whether {} shuts down yet, to start it again", names.join(", "));
+                let text = format!("waiting in case {} still shuts down and has to be restarted", names.join(", "));
                 (mover.tell)(Event::Waits(text));
             }
             for debt in late {
@@ -197,29 +185,29 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         }
     }
 
-    /// Instances that ran and are stopped, with the reasons.
+    /// Returns the instances that should be running but are stopped, each with the reason.
     pub fn owed(&self) -> Vec<(InstanceId, String)> {
         let owed = self.mover.owed.borrow();
         let stopped = owed.values().filter(|d| !d.shutting_down);
         stopped.map(|d| (d.instance.clone(), d.why.clone())).collect()
     }
 
-    /// The instances that a target would not take since this was last asked.
+    /// Returns the instances that a target has rejected since the last call.
     pub fn obstructed(&self) -> BTreeSet<InstanceId> {
         self.mover.obstructed.take()
     }
 
-    /// Members that refused instances.
+    /// Returns the rejections that are still in effect.
     pub fn learned(&self) -> Learned {
         let barred: Vec<Barred> = self.mover.barred.borrow().clone();
         Past { barred, ..Past::default() }.learned(now_s(self.mover.clock))
     }
 
-    /// Carries a plan out: each move after those it must wait for, as many at once as allowed, each begun while
-    /// `opening` allows it.
+    /// Executes a plan. Each move starts after its prerequisites have finished and only while `window` is open. A
+    /// failed move does not stop the others.
     ///
     /// # Errors
-    /// The journal cannot be written: no move begins then, and those that run are ended. A move that fails is no error: the others go on.
+    /// Fails if the journal cannot be written. Running moves are finished first, and no new ones start.
     pub async fn run(&self, cluster: &str, plan: &Plan, opening: Opening) -> Result<Summary, JournalError> {
         if opening == Opening::NotNow {
             let left = |planned: &Move| (planned.clone(), Outcome::Left);
@@ -236,7 +224,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         let mut running = FuturesUnordered::new();
         let mut unwritten = None;
         loop {
-            // What waits for a move that did not happen has lost the room it was promised.
+            // Skip moves that depend on capacity that a failed or skipped move was supposed to free.
             for n in 0..plan.moves.len() {
                 let lost = |o: &Option<Outcome>| {
                     matches!(
@@ -259,7 +247,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
                     && plan.moves[*n].after.iter().all(|a| outcomes.get(*a).is_none_or(Option::is_some))
             });
             let stopping = *self.stop.borrow() || self.is_closed(opening) || unwritten.is_some();
-            // The whole copy must be due: it runs at once, and as fast as the servers can.
+            // A copy runs at full speed, so the bandwidth budget must cover all of it before it starts.
             let size = |n: usize| plan.moves[n].size_mib.unwrap_or(0);
             let due = self.due(copied_mib + ready.map_or(0, size));
             match ready {
@@ -304,7 +292,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         Ok(Summary { moves: plan.moves.iter().cloned().zip(outcomes).collect(), owed: Vec::new() })
     }
 
-    /// Whether the time in which moves may begin is over.
+    /// Returns whether moves may no longer start.
     pub(super) fn is_closed(&self, opening: Opening) -> bool {
         match opening {
             Opening::Always => false,
@@ -313,7 +301,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         }
     }
 
-    /// How long after its beginning a run may have copied this much.
+    /// Returns the time after the start of the run at which the bandwidth limit allows `copied_mib` in total.
     fn due(&self, copied_mib: u64) -> Duration {
         let rate = self.mover.limits.mib_per_s;
         rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(copied_mib as f64 / rate.get() as f64))

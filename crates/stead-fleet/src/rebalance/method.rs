@@ -1,13 +1,13 @@
-//! Chooses between the copy-and-refresh move ([`super::warm`]) and the engine's own move.
+//! Chooses between the copy-and-refresh move ([`super::refresh`]) and the engine's own move.
 //!
-//! The copy is a second instance until it replaces the original, so anything that depends on an instance's name or record can
-//! differ from the engine's move. It is therefore used only for the pools, devices and settings listed here, which the
-//! differential test in `crates/stead/tests/it/fleet/twins.rs` covers. Extend that test before extending a list.
+//! The copy is a separate instance until it replaces the original, so anything that depends on an instance's name or
+//! database record can differ from the engine's move. Copy-and-refresh is therefore limited to the pools, devices and
+//! settings listed here, which the differential test in `crates/stead/tests/it/fleet/differential.rs` covers. Extend
+//! that test before extending a list.
 
 use super::warm::{BASE, name_of_original};
 use stead_incus::types::{Config, Instance, Network, Project, StoragePool};
 
-/// The maximum length of an instance name.
 const NAME_BYTES: usize = 63;
 
 /// Prefixes of the settings that the copy preserves.
@@ -22,7 +22,7 @@ const SETTING_PREFIXES: [&str; 9] = [
     "volatile.idmap.",
     "volatile.last_state.",
 ];
-/// Further settings that the copy preserves.
+/// Individual settings that the copy preserves.
 const SETTINGS: [&str; 10] = [
     "boot.host_shutdown_timeout",
     "boot.stop.priority",
@@ -35,24 +35,25 @@ const SETTINGS: [&str; 10] = [
     "volatile.uuid",
     "volatile.uuid.generation",
 ];
-/// The keys `volatile.NIC.KEY` that the copy preserves.
+/// The `volatile.NIC.KEY` settings that the copy preserves.
 const NIC_SETTINGS: [&str; 3] = ["host_name", "hwaddr", "name"];
 /// Prefixes of the project settings that do not affect the copy. With `limits.*` or `restricted`, the copy counts against the
 /// limits, and the engine refuses to give it the original's `volatile.*` keys (`checkRestrictionsOnVolatileConfig`).
 const PROJECT_PREFIXES: [&str; 4] = ["backups.", "features.", "images.", "user."];
 
-/// How a running container is copied.
+/// How a running container's root disk is transferred.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Way {
-    /// While it runs, and once more when it has stopped.
+    /// Copy it while the container runs, then copy the changes after it has stopped.
     Running,
-    /// Not at all: its root disk is on shared storage.
+    /// No transfer is needed because the disk is on shared storage.
     Shared,
-    /// By the engine's own move, while it is stopped. The text is the reason.
+    /// Stop the container and use the engine's move, for the given reason.
     Stopped(String),
 }
 
-/// Chooses by the instance's pool, devices and settings. The instance must have been fetched with its snapshots.
+/// Chooses the method from the instance's pool, devices and settings. The instance must have been fetched with its
+/// snapshots.
 pub fn way(instance: &Instance, pools: &[StoragePool], networks: &[Network]) -> Way {
     let Some(pool) = instance.root_pool().and_then(|name| pools.iter().find(|p| p.name == name)) else {
         return Way::Stopped("its storage pool is unknown".into());
@@ -68,14 +69,14 @@ pub fn way(instance: &Instance, pools: &[StoragePool], networks: &[Network]) -> 
         "copying a running container is not verified on ZFS".into()
     } else if pool.driver != "btrfs" {
         // Incus 6.0 and 7.0 drop `allow_inconsistent` between members (instances_post.go, clusterCopyContainerInternal).
-        "in its pool the engine would freeze it for the whole copy".into()
+        "its storage driver would freeze it for the duration of the copy".into()
     } else if name_of_original(&instance.name).len() > NAME_BYTES {
-        "its name is too long for the temporary name of a copy".into()
+        "its name is too long to add the prefix of a temporary copy".into()
     } else if instance.stateful {
         "it has a saved process state".into()
     } else if instance.snapshots.iter().flatten().any(|s| s.name != BASE || s.stateful) {
         // Incus 6.0 resends the snapshots that an earlier move transferred, and then fails.
-        "it has snapshots, with which the engine cannot refresh a copy".into()
+        "it has snapshots, which prevent the engine from refreshing a copy".into()
     } else if let Some((name, _)) = device {
         format!("a copy is not known to preserve its device {name}")
     } else if let Some(key) = setting {
@@ -85,7 +86,7 @@ pub fn way(instance: &Instance, pools: &[StoragePool], networks: &[Network]) -> 
     })
 }
 
-/// Why the project or the profiles of an instance rule out a copy.
+/// Returns the reason why an instance's project or profiles rule out a copy.
 pub(super) fn project_obstacle(instance: &Instance, project: &Project) -> Option<String> {
     if instance.profiles.is_empty() {
         return Some("it has no profiles, and a copy would get the default profile".into());
@@ -95,8 +96,8 @@ pub(super) fn project_obstacle(instance: &Instance, project: &Project) -> Option
     Some(format!("its project sets {key}"))
 }
 
-/// A root disk without options, or a NIC on an unmanaged bridge. A managed network stores DHCP reservations and DNS names by
-/// instance name, and would keep the MAC address that the copy was created with.
+/// Returns whether the device is a root disk without options or a NIC on an unmanaged bridge. A managed network stores
+/// DHCP reservations and DNS names by instance name, and would keep the MAC address that the copy was created with.
 fn is_covered_device(device: &Config, networks: &[Network]) -> bool {
     let value = |key: &str| device.get(key).map_or("", String::as_str);
     let has_only = |keys: &[&str]| device.keys().all(|key| keys.contains(&key.as_str()));

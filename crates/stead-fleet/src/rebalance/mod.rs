@@ -1,8 +1,9 @@
-//! Carries out a plan's moves so that, whatever dies in the middle, every instance ends on one member and runs if it ran.
+//! Executes planned moves so that, after a crash of Stead or a server, every instance ends up on exactly one member in
+//! its original power state.
 //!
-//! [`rebalance`] is the whole: finish what an earlier run began, wait for a window, plan, carry out, until nothing is
-//! left ([`campaign`]). [`Executor`] carries one plan out ([`executor`]), each move by itself ([`mover`]). Chooses no
-//! placement, reads no clock and prints nothing: the clock comes in, events go out.
+//! [`rebalance`] runs the whole process: it finishes interrupted moves, waits for a maintenance window, plans and
+//! executes. [`Executor`] executes one plan, and the `mover` module performs a single move. This module does not choose
+//! placements or print anything. The caller supplies the clock and receives progress as [`Event`]s.
 
 mod busy;
 mod campaign;
@@ -24,23 +25,23 @@ use jiff::Zoned;
 use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};
 use stead_placement::{plan::Move, snapshot::InstanceId};
 
-/// The time, in the zone that windows are meant in.
+/// Returns the current time in the time zone of the maintenance windows.
 pub type Clock<'a> = &'a dyn Fn() -> Zoned;
 
-/// How moves are carried out.
+/// Limits and timeouts for moves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// Moves at the same time.
+    /// Maximum number of concurrent moves.
     pub at_once: usize,
-    /// The mean rate at which instances are copied: a move begins when the time that has passed allows for it and all
-    /// before it. None: no limit. The servers' copies themselves are not slowed down.
+    /// Limit on the average copy rate. It is enforced by delaying the start of moves; individual copies are not
+    /// throttled.
     pub mib_per_s: Option<NonZeroU64>,
-    /// How long an instance may take to shut down, and how long a move waits for another operation on it. An instance that
-    /// takes longer is not moved.
+    /// Time allowed for an instance to shut down, and for another operation on it to finish. An instance that takes
+    /// longer is not moved.
     pub stop_timeout: Duration,
-    /// How long a server may be away.
+    /// Time to wait for an unavailable server.
     pub server_patience: Duration,
-    /// How long a moved instance that had an IPv4 address may take to have one again.
+    /// Time to wait for a moved instance to get an IPv4 address, if it had one before.
     pub address_patience: Duration,
 }
 
@@ -56,113 +57,98 @@ impl Default for Limits {
     }
 }
 
-/// What happens, as it does.
+/// Progress of a rebalance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// A move begins.
     Begins {
-        /// The move.
         planned: Move,
-        /// An earlier run began it.
+        /// Whether an earlier run started this move.
         resumed: bool,
     },
-    /// A move has ended.
     Ended {
-        /// The move.
         planned: Move,
-        /// How.
         outcome: Outcome,
     },
-    /// A running container is copied only when it has stopped, which takes longer; the text says why.
+    /// A running container must be stopped before it is copied, which increases its downtime.
     CopiesStopped {
-        /// The move.
         planned: Move,
-        /// Why.
         why: String,
     },
-    /// An instance does not start at its target, and is moved back; the text says why.
+    /// An instance failed to start on its target and is being moved back.
     MovesBack {
-        /// The move.
         planned: Move,
-        /// Why.
         why: String,
     },
-    /// A moved instance runs, but its IPv4 address is not back.
+    /// A moved instance is running but did not get an IPv4 address in time.
     LacksAddress {
-        /// The move.
         planned: Move,
-        /// How long the address was waited for.
         after: Duration,
     },
-    /// An instance that was left stopped runs again, or the text says why it does not.
+    /// The result of trying to start an instance that had been left stopped.
     Debt {
-        /// The instance.
         instance: InstanceId,
-        /// Why it is still stopped.
+        /// The reason why it is still stopped, or `None` if it is running.
         still: Option<String>,
     },
-    /// No further move begins until the rate allows it.
+    /// The next move is delayed by the bandwidth limit.
     WaitsForRate {
-        /// The move.
         planned: Move,
-        /// For how long.
         wait: Duration,
     },
-    /// Instances are planned anew, because a member would not take them.
+    /// A target rejected an instance, so the remaining moves are being replanned.
     GoesRound,
-    /// Somebody does not answer; the text says who.
+    /// The run is waiting for something that the message describes.
     Waits(String),
-    /// The run waits for a server that does not answer; the text says what is wrong with it.
+    /// The run is waiting for an unavailable server. The message is the last error.
     ServerAway(String),
-    /// No window is open now.
+    /// No maintenance window is open.
     OutsideWindows {
-        /// When the next one opens.
+        /// Start of the next window.
         opens: Zoned,
-        /// It is waited for; otherwise nothing is begun.
+        /// Whether the run waits for that window or exits.
         waits: bool,
     },
-    /// The window has closed before everything was moved, and the next is not waited for.
+    /// The window closed with moves remaining, and the run does not wait for the next one.
     WindowClosed,
 }
 
-/// How a move ended.
+/// The outcome of a move.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The instance is where it should be.
     Moved {
-        /// From the beginning of its stop until it ran again, with an IPv4 address if it had one.
+        /// Time from the start of the shutdown until the instance was running again, with an IPv4 address if it had
+        /// one.
         downtime: Duration,
     },
-    /// It was on its target already.
+    /// The instance was already on its target.
     AlreadyThere,
-    /// It was not moved, and why. It is where it was, and runs if it ran.
+    /// The move failed. The instance is on its source, in its original power state.
     Failed(String),
-    /// It ran, and is stopped: it starts neither at its target nor where it was. The journal keeps it for the next run.
+    /// The instance was running but now starts on neither the target nor the source. The next run retries the start.
     Stranded(String),
-    /// A server went away in the middle and stayed away: the state of the instance is unknown. The next run continues the
-    /// move.
+    /// A server became unavailable during the move, so the instance's state is unknown. The next run resumes the move.
     Unfinished(String),
-    /// It was not begun: the run was asked to stop, the window closed, or a move that it waits for failed.
+    /// The move never started, because the run was interrupted, the window closed, or a prerequisite move failed.
     Left,
 }
 
-/// How the moves of a plan ended.
+/// The outcomes of a plan's moves.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Each move and how it ended, resumed ones first.
+    /// The outcome of each move, starting with resumed moves.
     pub moves: Vec<(Move, Outcome)>,
-    /// Instances that an earlier run left stopped and that are still so, each with the reason.
+    /// Instances that should be running but are still stopped, each with the reason.
     pub owed: Vec<(InstanceId, String)>,
 }
 
 impl Summary {
-    /// Whether everything was moved, and everything that ran runs.
+    /// Returns whether every move succeeded and no restart is pending.
     pub fn is_whole(&self) -> bool {
         let done = |o: &Outcome| matches!(o, Outcome::Moved { .. } | Outcome::AlreadyThere);
         self.owed.is_empty() && self.moves.iter().all(|(_, o)| done(o))
     }
 
-    /// Leaves out the failures of instances that were moved again: what came last counts.
+    /// Drops failures that a later move of the same instance has superseded.
     fn forget_retried(&mut self) {
         let mut last = BTreeMap::new();
         for (n, (planned, _)) in self.moves.iter().enumerate() {
@@ -175,7 +161,7 @@ impl Summary {
         });
     }
 
-    /// How many ended like this.
+    /// Counts the moves whose outcome matches `predicate`.
     pub fn count(&self, like: impl Fn(&Outcome) -> bool) -> usize {
         self.moves.iter().filter(|(_, o)| like(o)).count()
     }

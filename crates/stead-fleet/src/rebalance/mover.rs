@@ -1,14 +1,13 @@
-//! One move, from wherever its instance is to its end.
+//! Performs a single move, starting from whatever state the instance is in.
 //!
-//! Look where the instance is -> ask whether it will start at its target -> note that the move begins -> stop the instance
-//! if it must be -> move -> start it if it ran -> look again. Each step looks before it acts, so doing a move again from the
-//! start is always right; continuing a move that an earlier run began is the same as doing it again, with that run's word on
-//! whether the instance ran.
+//! The steps are: locate the instance, run the preflight check, write the journal entry, stop the instance if
+//! necessary, move it, restore its power state, and verify the result. Every step checks the current state first, so a
+//! move can always be repeated from the beginning. Resuming an interrupted move works the same way, with the power
+//! state taken from the journal.
 //!
-//! A running container is copied before it is stopped, where that is possible ([`super::warm`]).
-//!
-//! An instance that does not start at its target is moved back and started there. If that fails too it is a debt, which the
-//! journal keeps until it is paid.
+//! Where possible, a running container is copied before it is stopped ([`super::refresh`]). An instance that fails to
+//! start on its target is moved back and started on its source. If that fails too, the journal records a pending
+//! restart.
 
 use super::{Clock, Event, Limits, Outcome, warm::COPY};
 use crate::{
@@ -34,80 +33,75 @@ use stead_placement::{
     snapshot::{Bar, InstanceId, PoolName},
 };
 
-/// How often a move is tried when a server goes away in the middle of it.
+/// Maximum number of attempts if a server becomes unavailable during a move.
 const TRIES: u32 = 5;
-/// How often a move that an earlier run had begun is tried again when it is refused: that run's last request may reach the
-/// server after this one has looked, and then the two are in each other's way.
+/// Number of retries when a resumed move is refused. The interrupted run's last request may reach the server after this
+/// run has checked the instance, and then the two conflict.
 const RESUMED_TRIES: u32 = 2;
-/// Pause between two looks at a server that does not answer.
 const AGAIN: Duration = Duration::from_secs(1);
-/// Pause between two looks for an instance's address: the precision with which downtimes are printed.
+/// Interval for polling an instance's address. It matches the precision of the reported downtime.
 const ADDRESS_LOOK: Duration = Duration::from_millis(100);
 
-/// How an engine refuses an instance because of what is left of an earlier move of it (internal/server/storage/backend.go,
-/// CreateInstanceFromMigration; the same in LXD).
+/// Engine errors caused by a leftover volume from an earlier move (`CreateInstanceFromMigration` in
+/// internal/server/storage/backend.go, and its LXD equivalent).
 const LEFT_OVER: [&str; 3] = [
     "already exists on storage but not in database",
     "exists in database but not on storage",
     "already exists on migration target storage",
 ];
 
-/// How LXD calls an instance while it moves it, before the instance's `volatile.uuid`.
+/// Prefix of the temporary name that LXD gives an instance during a move. The instance's `volatile.uuid` follows.
 const TEMPORARY: &str = "lxd-move-of-";
 
-/// How long a guest may take to shut down after nobody waits for it any more, in seconds.
+/// Seconds for which a guest may still shut down after its stop has timed out.
 const LATE_S: u64 = 600;
 
-/// Whether an engine has refused an instance because of what is left of an earlier move.
+/// Returns whether an engine error is caused by a leftover from an earlier move.
 fn is_left_over(why: &str) -> bool {
     LEFT_OVER.iter().any(|l| why.contains(l)) || why.contains(TEMPORARY) && why.ends_with("file exists")
 }
 
-/// Moves instances.
 pub struct Mover<'a, F> {
     pub client: &'a Client,
     pub journal: RefCell<Journal>,
     pub limits: Limits,
     pub clock: Clock<'a>,
     pub tell: F,
-    /// Instances that are to be started.
     pub owed: RefCell<BTreeMap<InstanceId, Debt>>,
-    /// Members that refused an instance.
     pub barred: RefCell<Vec<Barred>>,
-    /// Instances that a target would not take.
+    /// Instances that a target has rejected and that should be replanned.
     pub obstructed: RefCell<BTreeSet<InstanceId>>,
-    /// A way to run programs on members.
     pub shell: &'a dyn Shell,
 }
 
-/// What is known of an instance from one try of its move to the next.
+/// The state of a move that carries over between attempts.
 pub(super) struct Known {
-    /// Whether it ran before the move; none until that was noted in the journal.
+    /// The power state before the move, or `None` until it has been written to the journal.
     power: Option<Power>,
-    /// Since when it has been stopped for the move.
+    /// Time at which the instance was stopped for the move.
     down_since: Option<Instant>,
-    /// Whether it had an IPv4 address then.
+    /// Whether the instance had an IPv4 address when it was stopped.
     had_address: bool,
-    /// Its `volatile.uuid`, by which LXD names it while it moves it.
+    /// The instance's `volatile.uuid`, which LXD uses in its temporary name.
     uuid: Option<String>,
-    /// Whether it was told to shut down and ran on.
+    /// Whether a shutdown was requested but has not been confirmed.
     shutting_down: bool,
-    /// Whether there may be a copy of it, or it may have lost its name to one ([`super::warm`]).
+    /// Whether a copy of the instance may exist or may have taken its name ([`super::refresh`]).
     pub(super) copied: bool,
-    /// How long it was stopped, once it runs again.
+    /// The final downtime, set once the instance is running again.
     downtime: Option<Duration>,
 }
 
-/// What became of a debt.
+/// The result of an attempt to resolve a pending restart.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Payment {
-    /// The instance was started, or is gone.
+    /// The instance is running again.
     Paid,
-    /// It runs, and may stop yet.
+    /// The instance is still running but may yet shut down.
     Pending,
-    /// It ran on, and will not stop any more.
+    /// No restart is needed: the instance never stopped or no longer exists.
     Void,
-    /// It is still stopped, and why.
+    /// The instance is still stopped, for this reason.
     Owed(String),
 }
 
@@ -117,39 +111,37 @@ impl Known {
         Outcome::Moved { downtime: self.downtime.unwrap_or_else(until_now) }
     }
 
-    /// What follows is no downtime.
+    /// Ends the downtime measurement.
     pub(super) fn runs_again(&mut self) {
         let since = self.down_since;
         self.downtime = self.downtime.or_else(|| since.map(|d| d.elapsed()));
     }
 }
 
-/// Where an instance was found.
+/// The current location of an instance that is being moved.
 enum Found {
-    /// Where it is to be moved from, and the members of the cluster.
+    /// Still on the source. Includes the cluster's members.
     AtSource(Box<Instance>, Vec<Member>),
-    /// Where it is to be: the move has ended.
+    /// Already on the target, so the move is complete.
     AtTarget(Outcome),
 }
 
-/// Why a move did not end in one go.
+/// The reason why an attempt did not complete a move.
 #[derive(Debug)]
 pub(super) enum RetryReason {
-    /// A server is not there, or not itself (its database may be gone before it is): what it was doing has to be looked up
-    /// when it is.
+    /// A server is unavailable or has lost its database. The state of the move must be checked again once it is back.
     Away(String),
-    /// The server is not through with the instance, though it lists no operation: it is tidying up what an earlier run
-    /// began.
+    /// The server reports the instance as busy but lists no operation. It is cleaning up after an earlier run.
     Busy(String),
     /// Another operation on the instance did not finish in time.
     Occupied(String),
-    /// It will not be done, unless an earlier run was in the way.
+    /// The engine refused. A retry helps only if an earlier run's request was in the way.
     Refused(String),
-    /// The target would not take it, or has not taken it. It is as it was.
+    /// The target cannot accept the instance, which is unchanged.
     Obstructed(Vec<Obstacle>),
-    /// It did not start at its target, and was moved back.
+    /// The instance failed to start on its target and was moved back.
     Undone(String),
-    /// It ran, is stopped, and cannot be started.
+    /// The instance was running, is now stopped, and cannot be started.
     Stranded(String),
 }
 
@@ -168,18 +160,18 @@ impl From<Error> for RetryReason {
     }
 }
 
-/// What follows a try that did not end its move.
+/// The action to take after a failed attempt.
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
-    /// Try again after a pause.
+    /// Retry after a pause.
     Again,
-    /// Try again when the servers answer.
+    /// Retry when the servers are available again.
     WhenServersAnswer(String),
-    /// The move has ended.
+    /// Give up with this outcome.
     End(Outcome),
 }
 
-/// How much longer a move is tried.
+/// The remaining retries of a move.
 #[derive(Debug)]
 struct Patience {
     aways: u32,
@@ -207,7 +199,7 @@ impl Patience {
                 self.aways += 1;
                 match self.aways == TRIES {
                     true => {
-                        Next::End(Outcome::Unfinished(format!("a server went away {TRIES} times: {why}")))
+                        Next::End(Outcome::Unfinished(format!("a server became unavailable {TRIES} times: {why}")))
                     }
                     false => Next::WhenServersAnswer(why),
                 }
@@ -227,7 +219,7 @@ impl Patience {
     }
 }
 
-/// Seconds since 1970.
+/// Returns the current Unix time.
 pub fn now_s(clock: Clock<'_>) -> u64 {
     clock().timestamp().as_second().try_into().unwrap_or(0)
 }
@@ -237,16 +229,17 @@ impl<F: Fn(Event)> Mover<'_, F> {
         (self.tell)(Event::Ended { planned: planned.clone(), outcome: outcome.clone() });
     }
 
-    /// One move with its entries. `begun`: what an earlier run that began it knew of the instance.
+    /// Performs one move and records it in the journal. `begun` is the journal entry if an earlier run started the
+    /// move.
     pub async fn carry_out(
         &self,
         number: usize,
         planned: &Move,
         begun: Option<&Unfinished>,
     ) -> Result<Outcome, JournalError> {
-        // What could not be started after an earlier move is started after this one.
+        // If an earlier move left the instance stopped, start it after this move.
         let owed = self.owed.borrow().get(&planned.instance).cloned();
-        // One that runs by now is moved as it is.
+        // If it has been started since, ignore the pending restart.
         let (project, name) = id(planned);
         let runs = owed.is_some()
             && self.client.instance(project, name).await.is_ok_and(|now| power::may_run(&now.value));
@@ -262,7 +255,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             copied: begun.is_some() || owed.is_some(),
             downtime: None,
         };
-        // On the heap: it is most of what every caller above would hold.
+        // Boxed because this large future would otherwise dominate the size of every caller's.
         let outcome = Box::pin(self.until_it_ends(number, planned, &mut known)).await?;
         let outcome = match outcome {
             Outcome::Failed(why) => match Box::pin(self.start_after_failure(planned, &known)).await {
@@ -272,12 +265,12 @@ impl<F: Fn(Event)> Mover<'_, F> {
             other => other,
         };
         if known.copied && matches!(outcome, Outcome::Failed(_) | Outcome::Stranded(_)) {
-            // What this cannot remove now, the next run does.
+            // Best effort: the next run retries the cleanup.
             let _ = self.tidy(&planned.instance).await;
         }
         let at_s = now_s(self.clock);
         match &outcome {
-            // Without an end the next run finds it.
+            // Write no entry, so that the next run resumes the move.
             Outcome::Unfinished(_) => {}
             Outcome::Failed(why) => {
                 if known.shutting_down {
@@ -294,7 +287,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         Ok(outcome)
     }
 
-    /// Starts an instance that a failed move has left stopped, whichever step failed.
+    /// Starts an instance that a failed move left stopped, regardless of which step failed.
     async fn start_after_failure(&self, planned: &Move, known: &Known) -> Result<(), RetryReason> {
         let (project, name) = id(planned);
         if known.power.is_none_or(|power| power == Power::Stopped)
@@ -307,11 +300,12 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.pay_once(&self.debt(planned, known, None, "").await).await.map(drop)
     }
 
-    /// Gives up a move that cannot be finished now, so that other moves can begin. Its instance is recorded as one to start,
+    /// Abandons a move that cannot be finished now, so that other moves can start. The instance gets a pending restart,
     /// which every later run retries.
     pub async fn defer(&self, left: &Unfinished, why: &str) -> Result<(), JournalError> {
         let (instance, home) = (left.planned.instance.clone(), left.planned.from.clone());
-        // LXD changes the UUID when a move succeeds, so it only identifies an instance that has lost its name.
+        // LXD changes the UUID when a move succeeds, so the UUID identifies only an instance that still has its
+        // temporary name.
         let has_name = self.client.instance(&instance.project, &instance.name).await;
         let lost_name = has_name.is_err_and(|e| e.is_not_found());
         let uuid = left.uuid.clone().filter(|_| lost_name || self.client.dialect() != Dialect::Lxd);
@@ -319,7 +313,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.record(Debt { instance, home, power, uuid, why, shutting_down: false, at_s })
     }
 
-    /// Notes that an instance is to be started.
+    /// Records a pending restart for the instance.
     async fn owe(
         &self,
         planned: &Move,
@@ -338,7 +332,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
     async fn debt(&self, planned: &Move, known: &Known, owed: Option<Debt>, why: &str) -> Debt {
         let (project, name) = id(planned);
         let now = self.client.instance(project, name).await.ok().and_then(|i| uuid_of(&i.value));
-        // LXD gives it another one with every move. In Incus, another one is that of another instance.
+        // LXD assigns a new UUID on every move. In Incus, a different UUID means a different instance.
         let now = now.filter(|_| self.client.dialect() == Dialect::Lxd || known.uuid.is_none());
         Debt {
             instance: planned.instance.clone(),
@@ -351,13 +345,13 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Starts what was left stopped: where it is, or back on the member it came from.
+    /// Starts an instance that was left stopped, either on its current member or back on its source.
     pub async fn pay(&self, debt: &Debt) -> Result<Payment, JournalError> {
-        // A server that is away is not waited for: the rest of the run need not wait.
+        // Do not wait for an unavailable server, because that would hold up the rest of the run.
         let payment =
             Box::pin(self.pay_once(debt)).await.unwrap_or_else(|reason| Payment::Owed(reason.text()));
         if payment == Payment::Paid {
-            // What this cannot remove now, the next run does.
+            // Best effort: the next run retries the cleanup.
             let _ = self.tidy(&debt.instance).await;
         }
         if matches!(payment, Payment::Paid | Payment::Void) {
@@ -378,7 +372,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             Err(e) => return Err(e.into()),
         };
         if uuid_of(&there).zip(debt.uuid.clone()).is_some_and(|(is, was)| is != was) {
-            // It was deleted, and another one has its name.
+            // The instance was deleted and another one has taken its name.
             return Ok(Payment::Void);
         }
         if debt.shutting_down && power::may_run(&there) {
@@ -388,12 +382,12 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.start_somewhere(debt, there.location).await.map(|()| Payment::Paid)
     }
 
-    /// Of an instance that has not its name: LXD may have left it another one.
+    /// Handles an instance that is not found by name, because LXD may have left it under a temporary one.
     async fn pay_renamed(&self, debt: &Debt) -> Result<Payment, RetryReason> {
         let Some(uuid) = &debt.uuid else { return Ok(Payment::Void) };
         let copy = match self.client.instance(&debt.instance.project, &format!("{TEMPORARY}{uuid}")).await {
             Ok(copy) => copy.value,
-            // It was deleted.
+            // The instance was deleted.
             Err(e) if e.is_not_found() => return Ok(Payment::Void),
             Err(e) => return Err(e.into()),
         };
@@ -402,7 +396,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.restore(&ends, &debt.instance, debt.power).await.map(|()| Payment::Paid)
     }
 
-    /// Starts an instance on the member `at`, or else on the one it came from.
+    /// Starts an instance on the member `at`, falling back to its source.
     async fn start_somewhere(&self, debt: &Debt, at: String) -> Result<(), RetryReason> {
         let ends = [at.as_str(), debt.home.0.as_str()];
         let why = match self.restore(&ends, &debt.instance, debt.power).await {
@@ -422,7 +416,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Tries until the move has ended or patience has.
+    /// Retries a move until it completes or its retry budget is used up.
     async fn until_it_ends(
         &self,
         number: usize,
@@ -465,7 +459,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Remembers that a member refuses an instance.
+    /// Records that the target rejects the instance.
     fn learn(&self, planned: &Move, bar: &Bar) -> Result<(), JournalError> {
         let barred = Barred {
             instance: planned.instance.clone(),
@@ -482,14 +476,14 @@ impl<F: Fn(Event)> Mover<'_, F> {
         Ok(())
     }
 
-    /// The pool of an instance's root disk, for a message.
+    /// Returns the pool of an instance's root disk, for use in a message.
     async fn root_pool(&self, planned: &Move) -> String {
         let (project, name) = id(planned);
         let instance = self.client.instance(project, name).await;
         instance.as_ref().ok().and_then(|i| i.value.root_pool()).unwrap_or("default").to_owned()
     }
 
-    /// One try. The outer error ends the run: without its journal nothing may be begun.
+    /// Makes one attempt at a move. The outer error aborts the run, because no move may start without the journal.
     async fn attempt(
         &self,
         number: usize,
@@ -501,14 +495,14 @@ impl<F: Fn(Event)> Mover<'_, F> {
             Ok(Found::AtTarget(outcome)) => return Ok(Ok(outcome)),
             Err(reason) => return Ok(Err(reason)),
         };
-        // Before anything is stopped, and before it is announced that something may be.
+        // Run the preflight check before the instance is stopped and before the journal entry is written.
         known.uuid = uuid_of(&instance).or(known.uuid.take());
         let obstacles = preflight::obstacles(self.client, self.shell, &instance, planned, &members);
         let obstacles = match obstacles.await {
             Ok(obstacles) => obstacles,
             Err(e) => return Ok(Err(e.into())),
         };
-        // Somebody may have started it since.
+        // The instance may have been started since the journal entry was written.
         known.power.take_if(|power| *power == Power::Stopped && power::is_running(&instance));
         let power = match known.power {
             Some(power) => power,
@@ -523,7 +517,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             }
         };
         if !obstacles.is_empty() {
-            // An earlier try may have stopped it.
+            // An earlier attempt may have stopped the instance.
             let at_source = self.restore_at_source(planned, power, known).await;
             return Ok(Err(
                 at_source.map_or_else(RetryReason::stranded, |()| RetryReason::Obstructed(obstacles))
@@ -532,7 +526,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         Ok(self.transfer(planned, &instance, power, known).await)
     }
 
-    /// Looks where the instance is, when nobody is at work on it. One that has been moved already is started if it ran.
+    /// Waits until the instance is idle and finds its location. If it is already on the target, restores its power
+    /// state.
     async fn find(&self, planned: &Move, known: &mut Known) -> Result<Found, RetryReason> {
         let (project, name) = id(planned);
         if known.power.is_some() {
@@ -545,7 +540,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             self.untangle(&planned.instance).await.map_err(RetryReason::stranded)?;
         }
         let now = match (self.client.instance(project, name).await, &known.uuid) {
-            // LXD was interrupted while the instance had another name.
+            // LXD was interrupted while the instance had its temporary name.
             (Err(e), Some(uuid)) if e.is_not_found() => {
                 self.rescue(&ends(planned), &planned.instance, uuid).await?;
                 self.client.instance(project, name).await?.value
@@ -562,17 +557,17 @@ impl<F: Fn(Event)> Mover<'_, F> {
             }));
         }
         if now.location != planned.from.0 {
-            let why = format!("it is on {} by now, not on {}", now.location, planned.from);
+            let why = format!("it is now on {}, not on {}", now.location, planned.from);
             return Err(RetryReason::Refused(why));
         }
         let is_another = uuid_of(&now).zip(known.uuid.as_ref()).is_some_and(|(is, was)| is != *was);
         if is_another && self.client.dialect() != Dialect::Lxd && !now.config.contains_key(IDENTITY) {
-            return Err(RetryReason::Refused("it was deleted, and another instance has its name".into()));
+            return Err(RetryReason::Refused("it was deleted, and another instance has taken its name".into()));
         }
         Ok(Found::AtSource(Box::new(now), members))
     }
 
-    /// From its source to its target.
+    /// Transfers the instance from its source to its target and restores its power state.
     async fn transfer(
         &self,
         planned: &Move,
@@ -606,7 +601,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         let (project, name) = id(planned);
         let there = self.client.instance(project, name).await?.value;
         if there.location != to {
-            let why = format!("the server reports that it was moved, but it is on {}", there.location);
+            let why = format!("the server reported a successful move, but the instance is on {}", there.location);
             self.restore_at_source(planned, power, known).await.map_err(|e| e.after(&why))?;
             return Err(RetryReason::Refused(why));
         }
@@ -614,7 +609,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         Ok(known.moved())
     }
 
-    /// Brings an instance to run at its target as it ran before; one that does not start there is moved back.
+    /// Restores the instance's power state on its target. Moves it back if it fails to start there.
     async fn arrive(&self, planned: &Move, power: Power, known: &mut Known) -> Result<(), RetryReason> {
         let (ends, to) = (ends(planned), &planned.to);
         let started = self.restore(&ends, &planned.instance, power).await;
@@ -624,7 +619,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         let (why, has_run) = match started {
             Err(RetryReason::Refused(why)) => (why, false),
             Ok(()) if known.copied && !self.conclude(&planned.instance, Some(known)).await? => {
-                ("it stopped as soon as it had started".to_owned(), true)
+                ("it stopped right after starting".to_owned(), true)
             }
             done => return done,
         };
@@ -635,7 +630,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
                 return Ok(());
             }
             self.bring_home(&ends, &planned.instance).await?;
-            // What it wrote while it ran is in the copy only.
+            // Keep the copy: only it has the data that the instance wrote on the target.
             if known.copied { self.replace_for_good(&planned.instance).await } else { Ok(()) }
         };
         back.await.map_err(|e: RetryReason| e.after(&why))?;
@@ -646,11 +641,11 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Waits until a started instance has an IPv4 address: until then it is down for its clients.
+    /// Waits until a started instance has an IPv4 address, since it is unreachable for its clients until then.
     async fn await_address(&self, planned: &Move) {
         let ((project, name), began) = (id(planned), Instant::now());
         let after = self.limits.address_patience;
-        // The next step finds out why a server does not answer, or an instance has stopped.
+        // If the server is unavailable or the instance has stopped, the next step reports it.
         while let Ok(state) = self.client.instance_state(project, name).await
             && state.status == "Running"
             && !has_address(&state)
@@ -662,9 +657,11 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Gives an instance its name back. LXD 5.0 copies an instance under another name, deletes the original, and renames the
-    /// copy (lxd/instance_post.go): when the last step fails, there is only the copy. It goes back to the second of `ends`,
-    /// where its name is free, on the disk too.
+    /// Restores the name of an instance that LXD left under its temporary name.
+    ///
+    /// LXD 5.0 copies the instance under that name, deletes the original and renames the copy (lxd/instance_post.go).
+    /// If the rename fails, only the copy remains. It is moved to the second of `ends`, where the name is also free on
+    /// disk.
     async fn rescue(&self, ends: &[&str; 2], instance: &InstanceId, uuid: &str) -> Result<(), RetryReason> {
         let InstanceId { project, name } = instance;
         match self.client.instance(project, name).await {
@@ -677,7 +674,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         let copy = match self.client.instance(project, &temporary).await {
             Ok(copy) => copy.value,
             Err(e) if e.is_not_found() => {
-                return Err(RetryReason::Refused("it does not exist any more".into()));
+                return Err(RetryReason::Refused("it no longer exists".into()));
             }
             Err(e) => return Err(e.into()),
         };
@@ -694,14 +691,14 @@ impl<F: Fn(Event)> Mover<'_, F> {
         };
         match self.act(ends, named).await {
             Err(RetryReason::Refused(why)) => Err(RetryReason::Refused(format!(
-                "it is called {temporary} on {} and cannot be given its name back: {why}",
+                "it is named {temporary} on {} and cannot be renamed back: {why}",
                 copy.location
             ))),
             done => done,
         }
     }
 
-    /// Moves an instance that does not start back to the second of `ends`.
+    /// Moves an instance that failed to start back to the second of `ends`.
     async fn bring_home(&self, ends: &[&str; 2], instance: &InstanceId) -> Result<(), RetryReason> {
         let moved = self.move_to(ends, instance, ends[1], (false, false)).await;
         match moved {
@@ -712,7 +709,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Brings an instance that was not moved to run again. What the evacuation of its member had stopped stays so.
+    /// Restores the power state of an instance that was not moved. An instance that was stopped by an evacuation stays
+    /// stopped.
     async fn restore_at_source(
         &self,
         planned: &Move,
@@ -725,7 +723,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.restore(&ends(planned), &planned.instance, power).await
     }
 
-    /// Whether the instance is stopped because its source is evacuated, and not because of this move.
+    /// Returns whether the instance is stopped because its source is evacuated rather than because of this move.
     async fn was_stopped_by_evacuation(&self, planned: &Move, known: &Known) -> Result<bool, RetryReason> {
         if known.down_since.is_some() {
             return Ok(false);
@@ -745,14 +743,14 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.act(ends, self.client.move_instance(&instance.project, &instance.name, &request)).await
     }
 
-    /// Stops an instance for its move.
+    /// Stops an instance for its move and starts the downtime measurement.
     pub(super) async fn shut_down(&self, planned: &Move, known: &mut Known) -> Result<(), RetryReason> {
         if known.down_since.is_none() {
             let (project, name) = id(planned);
             known.had_address = has_address(&self.client.instance_state(project, name).await?);
             known.down_since = Some(Instant::now());
         }
-        // Until it is known to have stopped.
+        // Stays set unless the stop is confirmed.
         known.shutting_down = true;
         self.stop(planned).await?;
         known.shutting_down = false;
@@ -769,7 +767,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
         let stop = self.client.set_instance_state(project, name, StateAction::Stop, timeout);
         match self.act(&ends(planned), stop).await {
-            // It may have stopped all the same.
+            // The instance may have stopped despite the error.
             Err(RetryReason::Refused(why)) if self.status(&planned.instance).await? != "Stopped" => {
                 let seconds = timeout.as_secs();
                 Err(RetryReason::Refused(format!(
@@ -785,7 +783,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         Ok(self.client.instance(&instance.project, &instance.name).await?.value.status)
     }
 
-    /// Brings an instance to run as it ran before, where it is.
+    /// Restores an instance's power state on its current member.
     async fn restore(
         &self,
         ends: &[&str; 2],
@@ -796,10 +794,10 @@ impl<F: Fn(Event)> Mover<'_, F> {
             return Ok(());
         }
         if self.status(instance).await? == "Stopped" {
-            self.set(ends, instance, StateAction::Start, "it does not start").await?;
+            self.set(ends, instance, StateAction::Start, "it failed to start").await?;
         }
         if power == Power::Frozen && self.status(instance).await? != "Frozen" {
-            self.set(ends, instance, StateAction::Freeze, "it runs, but cannot be frozen").await?;
+            self.set(ends, instance, StateAction::Freeze, "it is running but cannot be frozen").await?;
         }
         Ok(())
     }
@@ -821,7 +819,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         };
         match self.act(ends, set).await {
             Err(RetryReason::Refused(why)) => match self.status(instance).await?.as_str() {
-                // It has come to be so all the same.
+                // The instance reached the requested state despite the error.
                 "Running" if action == StateAction::Start => Ok(()),
                 "Frozen" if action == StateAction::Freeze => Ok(()),
                 _ => Err(RetryReason::Refused(format!("{fails}: {why}"))),
@@ -830,8 +828,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Does something to the instance. A refusal by a server that was restarted meanwhile is none: such a server says so
-    /// in many ways.
+    /// Runs a request and classifies its error. If either daemon restarted in the meantime, a refusal counts as an
+    /// outage, because a restarted daemon reports lost operations with many different errors.
     pub(super) async fn act<T>(
         &self,
         ends: &[&str; 2],
@@ -839,7 +837,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
     ) -> Result<(), RetryReason> {
         let before = self.daemons(ends).await?;
         let classify = |error: Error| match error {
-            // The engines answer 500 to many requests that they will never accept.
+            // The engines return 500 for many requests that they will never accept.
             Error::Api { code: 500, .. } if error.is_refusal() && !error.is_unready() => {
                 RetryReason::Refused(chain(&error))
             }
@@ -853,19 +851,19 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// The processes of the daemons that a move is between: others after a restart. A member that answers but is offline
-    /// for the cluster is away too: nothing would be moved from or to it until its next heartbeat.
+    /// Returns the PIDs of the source and target daemons, which change on a restart. A member that responds but is
+    /// listed as offline counts as unavailable, because the cluster refuses moves until its next heartbeat.
     async fn daemons(&self, ends: &[&str; 2]) -> Result<[i64; 2], RetryReason> {
         self.online(ends).await?;
         let pid = async |member: &str| match self.client.server_of(member).await {
             Ok(server) => Ok(server.environment.server_pid),
-            // However it is said by the one that was asked: this member does not answer.
+            // Any error from the forwarding member means that this member is unavailable.
             Err(e) => Err(RetryReason::Away(chain(&e))),
         };
         Ok([pid(ends[0]).await?, pid(ends[1]).await?])
     }
 
-    /// The members of the cluster, when these two are online.
+    /// Returns the cluster's members, or fails if the source or the target is offline.
     async fn online(&self, ends: &[&str; 2]) -> Result<Vec<Member>, RetryReason> {
         let members = self.client.members().await?;
         let is_end = |m: &&Member| ends.contains(&m.server_name.as_str());
@@ -875,7 +873,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Until the two members of a move answer and the instance can be looked at again, or why that was not in time.
+    /// Waits until both members of a move respond and the instance can be queried. Returns the last error on a timeout.
     async fn wait_for_server(&self, planned: &Move, why: String) -> Result<(), String> {
         (self.tell)(Event::ServerAway(why));
         let deadline = Instant::now() + self.limits.server_patience;
@@ -887,7 +885,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             };
             match well.await {
                 Err(RetryReason::Away(why)) if Instant::now() > deadline => {
-                    return Err(format!("no answer for {} s: {why}", self.limits.server_patience.as_secs()));
+                    return Err(format!("no response for {} s: {why}", self.limits.server_patience.as_secs()));
                 }
                 Err(RetryReason::Away(_)) => {}
                 _ => return Ok(()),
@@ -897,7 +895,6 @@ impl<F: Fn(Event)> Mover<'_, F> {
 }
 
 impl RetryReason {
-    /// In words.
     fn text(self) -> String {
         match self {
             Self::Away(why)
@@ -912,7 +909,7 @@ impl RetryReason {
         }
     }
 
-    /// A refusal to start what ran leaves it stopped.
+    /// Converts a refusal into `Stranded`, for a request that should have started the instance.
     pub(super) fn stranded(self) -> Self {
         match self {
             Self::Refused(why) => Self::Stranded(why),
@@ -920,7 +917,7 @@ impl RetryReason {
         }
     }
 
-    /// The same, after something else went wrong.
+    /// Like [`Self::stranded`], but prefixes the message with an earlier failure.
     fn after(self, first: &str) -> Self {
         match self.stranded() {
             Self::Stranded(why) => Self::Stranded(format!("{first}; {why}")),
@@ -929,12 +926,13 @@ impl RetryReason {
     }
 }
 
-/// The members that a move is between, its source last.
+/// Returns the target and the source of a move, in that order.
 pub(super) fn ends(planned: &Move) -> [&str; 2] {
     [&planned.to.0, &planned.from.0]
 }
 
-/// Whether an instance has an IPv4 address. Its kernel takes one of IPv6 before any program runs, which shows nothing.
+/// Returns whether an instance has a global IPv4 address. IPv6 is ignored because the kernel autoconfigures it before
+/// any service runs.
 fn has_address(state: &InstanceState) -> bool {
     state.network.values().flat_map(|n| &n.addresses).any(|a| a.family == "inet" && a.scope == "global")
 }
@@ -943,7 +941,7 @@ fn uuid_of(instance: &Instance) -> Option<String> {
     instance.config.get("volatile.uuid").cloned()
 }
 
-/// Project and name of the instance.
+/// Returns the project and name of the moved instance.
 pub(super) fn id(planned: &Move) -> (&str, &str) {
     (planned.instance.project.as_str(), planned.instance.name.as_str())
 }

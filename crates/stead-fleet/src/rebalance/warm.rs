@@ -1,18 +1,18 @@
-//! How a running container is moved where the engine cannot do it by refreshed copies itself: it is copied while it runs, and
-//! stopped only for what has changed since.
+//! The copy-and-refresh move, for running containers on servers without refresh migration. The container is copied
+//! while it runs, and is stopped only to copy the remaining changes.
 //!
 //! ```text
 //! on the source          on the target
-//! c1                     stead-copy-of-c1      copied while c1 runs; c1 stops; copied again
-//! stead-original-of-c1   c1                    the names are exchanged; the copy gets the identity of c1 and starts
-//!                        c1                    it runs: the original is deleted
+//! c1                     stead-copy-of-c1      copy while c1 runs; stop c1; copy the changes
+//! stead-original-of-c1   c1                    swap the names; give the copy c1's identity; start it
+//!                       c1                    once it runs, delete the original
 //! ```
 //!
-//! Whoever comes upon one of these states knows from the names what to do ([`Mover::untangle`]): until the copy has run the
-//! original gets its name back, and afterwards it is deleted. Until then neither starts by itself with its daemon, so that
-//! there are never two with one hardware address.
+//! The names alone show how to recover from any of these states ([`Mover::undo_swap`]). If the copy has never run, the
+//! original gets its name back. Otherwise the original is deleted. Autostart is disabled on both in the meantime, so
+//! two running instances never share a MAC address.
 //!
-//! Owns these steps. Does not own which instances they suit ([`super::method`]), or what comes before and after it ([`super::mover`]).
+//! [`super::method`] decides which instances qualify, and [`super::mover`] performs the rest of the move.
 
 use super::{
     Event, is_busy,
@@ -34,53 +34,53 @@ use stead_model::{
 };
 use stead_placement::{plan::Move, snapshot::InstanceId};
 
-/// The name of a copy while it is made, before that of its original.
+/// Name prefix of a copy that is in progress.
 pub(super) const COPY: &str = "stead-copy-of-";
-/// The name of an original whose copy has its name, before that.
+/// Name prefix of an original whose copy has taken its name.
 const ORIGINAL: &str = "stead-original-of-";
 
-/// The snapshot since which changes are copied when the instance has stopped.
+/// The snapshot that serves as the base for copying the remaining changes.
 pub(super) const BASE: &str = "stead-move";
-/// When an engine deletes that snapshot if nobody else has, in seconds.
+/// Seconds after which the engine deletes that snapshot if Stead has not.
 const BASE_EXPIRES_S: u64 = 24 * 3600;
-/// How long an engine may take to make a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How an engine reports that a copy does not fit. btrfs has free space by then that it keeps for metadata, so the preflight has passed.
+/// Parts of the engine's error when a copy does not fit. The preflight check can miss this, because btrfs reserves some
+/// of its free space for metadata.
 const TARGET_IS_FULL: [&str; 2] = ["Failed migration on target", "No space left on device"];
 
 const UUID: &str = "volatile.uuid";
 const AUTOSTART: &str = "boot.autostart";
 const CLOUD_INIT_ID: &str = "volatile.cloud-init.instance-id";
 const TEMPLATE: &str = "volatile.apply_template";
-/// What an engine changes when an instance is renamed, and what keeps it from starting by itself meanwhile.
+/// Settings that change during a move and are restored afterwards. Stead disables autostart, and a rename resets the
+/// cloud-init ID.
 const PASSING: [&str; 2] = [AUTOSTART, CLOUD_INIT_ID];
-/// How the files of a copy are mapped: by its own member.
+/// Prefixes of the ID map settings. The copy keeps its own, which its member assigned.
 const IDMAPS: [&str; 2] = ["volatile.idmap.", "volatile.last_state.idmap"];
 
-/// The copies and replaced originals that interrupted moves have left. The next run deletes the duplicate of each.
-///
-/// # Errors
-/// The cluster does not answer.
+/// Lists the temporary copies and replaced originals that interrupted moves left behind. The next run deletes the
+/// duplicates.
 pub async fn temporary_instances(client: &Client) -> Result<Vec<InstanceId>, Error> {
     let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await?;
     Ok(all.iter().filter(|i| belongs_to(i).is_some()).map(id_of).collect())
 }
 
-/// The instance that a half-made copy or a replaced original belongs to.
+/// If `instance` is a stopped temporary copy or replaced original, returns the name of the instance that it belongs to.
 pub fn belongs_to(instance: &Instance) -> Option<&str> {
     let of = concerns(instance).filter(|_| !power::may_run(instance));
     of.filter(|name| *name != instance.name)
 }
 
-/// The instance whose move has changed this one, itself or one beside it.
+/// If `instance` is part of a copy-and-refresh move, returns the name of the instance being moved.
 pub fn concerns(instance: &Instance) -> Option<&str> {
     let name = instance.name.as_str();
     let of = name.strip_prefix(COPY).or_else(|| name.strip_prefix(ORIGINAL)).unwrap_or(name);
     instance.config.contains_key(IDENTITY).then_some(of)
 }
 
-/// Whether a move has changed an instance that ran, and has not brought it or its copy to run. `all`: the instances of its project.
+/// Returns whether an interrupted move left both the instance and its copy stopped. `all` lists the instances of its
+/// project.
 pub fn is_abandoned<'a>(name: &str, all: impl Iterator<Item = &'a Instance>) -> bool {
     let original = format!("{ORIGINAL}{name}");
     let held: Vec<_> =
@@ -88,19 +88,20 @@ pub fn is_abandoned<'a>(name: &str, all: impl Iterator<Item = &'a Instance>) -> 
     !held.is_empty() && !held.iter().any(|i| power::may_run(i))
 }
 
-/// The name that an instance has while its copy takes its place.
+/// Returns the name that an original has while its copy replaces it.
 pub fn name_of_original(name: &str) -> String {
     format!("{ORIGINAL}{name}")
 }
 
-/// Why nothing is renamed, copied or deleted: the instance with this name is neither the original nor its copy.
+/// Returns the error for a name that belongs to neither the original nor its copy. Nothing may be renamed, copied or
+/// deleted then.
 fn stranger(name: &str) -> RetryReason {
     RetryReason::Refused(format!(
-        "another instance has its name, and it is called {ORIGINAL}{name}: rename the other instance"
+        "another instance has taken its name, so it is still named {ORIGINAL}{name}; rename the other instance"
     ))
 }
 
-/// The value of [`IDENTITY`]: the settings that an instance gets back when its move has ended.
+/// The value of [`IDENTITY`], which holds the settings to restore after the move.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SavedSettings {
@@ -118,7 +119,7 @@ pub(super) fn saved_settings(config: &Config) -> Result<Option<SavedSettings>, F
     config.get(IDENTITY).map(format::decode).transpose()
 }
 
-/// Refuses to touch an instance whose record cannot be read.
+/// Fails if the instance has a move record that cannot be read.
 fn readable(instance: Instance) -> Result<Instance, RetryReason> {
     match saved_settings(&instance.config) {
         Ok(_) => Ok(instance),
@@ -128,10 +129,10 @@ fn readable(instance: Instance) -> Result<Instance, RetryReason> {
 
 fn remembered(config: &Config) -> String {
     let [autostart, cloud_init_id] = PASSING.map(|key| config.get(key).cloned());
-    format::encode(&SavedSettings { autostart, cloud_init_id }).expect("strings are JSON").to_string()
+    format::encode(&SavedSettings { autostart, cloud_init_id }).expect("strings always serialize").to_string()
 }
 
-/// The settings of an instance that does not start by itself until it is released.
+/// Returns the configuration with autostart disabled and the original settings saved.
 fn held(config: &Config) -> Config {
     let mut held = config.clone();
     held.entry(IDENTITY.to_owned()).or_insert_with(|| remembered(config));
@@ -139,7 +140,7 @@ fn held(config: &Config) -> Config {
     held
 }
 
-/// Its settings as they were before; none if it is not held.
+/// Returns the configuration from before [`with_hold`], or `None` if it is not on hold.
 fn released(config: &Config) -> Option<Config> {
     let SavedSettings { autostart, cloud_init_id } = saved_settings(config).ok()??;
     let gone = |key: &str| PASSING.contains(&key) || [IDENTITY, TEMPLATE].contains(&key);
@@ -150,7 +151,7 @@ fn released(config: &Config) -> Option<Config> {
     Some(now)
 }
 
-/// What makes a copy the same instance as its original, which is held and has stopped.
+/// Returns the update that gives a copy the identity of its stopped original.
 fn identity(original: &Instance, copy: &Instance) -> InstancePut {
     let of_files = |key: &str| IDMAPS.iter().any(|idmap| key.starts_with(idmap));
     let mut same = original.writable();
@@ -159,7 +160,8 @@ fn identity(original: &Instance, copy: &Instance) -> InstancePut {
     same
 }
 
-/// The same for a copy that somebody has started before it got its identity. It keeps what the engine has noted of this run.
+/// Like [`identity`], for a copy that was started before it got its identity. Keeps the volatile keys of the current
+/// boot.
 fn late_identity(original: &Instance, copy: &Instance) -> InstancePut {
     let of_run = |key: &str| {
         key.starts_with("volatile.") && (key.ends_with(".host_name") || key.contains(".last_state."))
@@ -169,18 +171,18 @@ fn late_identity(original: &Instance, copy: &Instance) -> InstancePut {
     same
 }
 
-/// Whether an instance was ever started.
+/// Returns whether an instance has ever been started.
 fn has_run(instance: &Instance) -> bool {
     let at = &instance.last_used_at;
     !(at.is_empty() || ["0001-", "1970-"].iter().any(|never| at.starts_with(never)))
 }
 
 impl<F: Fn(Event)> Mover<'_, F> {
-    /// Has a copy of a running instance take its place, ready to start. False: it must be moved in another way. Then nothing
-    /// is left of a copy, and the instance may be stopped.
+    /// Replaces a running instance with a stopped copy on the target. Returns false if the engine's move must be used
+    /// instead. In that case the copy has been removed, and the instance may already be stopped.
     pub(super) async fn replaced(&self, planned: &Move, known: &mut Known) -> Result<bool, RetryReason> {
-        // LXD 5.0 sends a btrfs volume whole each time, and a snapshot made in between breaks the copy for good: it can be neither
-        // brought up to date nor deleted (lxd/storage/drivers/driver_btrfs_volumes.go).
+        // LXD 5.0 sends the entire btrfs volume on every refresh, and a snapshot taken in between breaks the copy
+        // permanently: it can be neither refreshed nor deleted (lxd/storage/drivers/driver_btrfs_volumes.go).
         if self.client.dialect() == Dialect::Lxd {
             return Ok(false);
         }
@@ -201,7 +203,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             other => other,
         };
         match way {
-            // Stopped by an earlier try: without a copy the other way is as short.
+            // If an earlier attempt stopped the instance and left no copy, the engine's move is just as fast.
             Way::Running if runs || is_there => {}
             Way::Stopped(why) if runs => return self.give_up(planned, known, why).await,
             _ if known.copied => return self.discard(&planned.instance).await.map(|()| false),
@@ -213,7 +215,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
                 self.delete_copy(&planned.instance).await?;
             }
             match self.copy_running(planned, &instance).await {
-                // A move of the stopped instance would fail in the same way.
+                // A full target is an error, because the engine's move would fail in the same way.
                 Err(RetryReason::Refused(why)) if !TARGET_IS_FULL.iter().all(|words| why.contains(words)) => {
                     return self.give_up(planned, known, why).await;
                 }
@@ -247,11 +249,11 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.act(&ends(planned), copied).await
     }
 
-    /// Copies an instance, or what has changed of it since. What the engine does not copy comes with its identity.
+    /// Creates or refreshes the copy. Settings that the engine does not copy are applied later by [`identity`].
     async fn copy(&self, planned: &Move, instance: &Instance, with_snapshots: bool) -> Result<(), Error> {
         let (project, name) = id(planned);
         let like = NewInstance::like(instance);
-        // A copy belongs to no group of instances.
+        // Drop Stead's settings so that the copy does not count as a member of a placement group.
         let config = like.config.into_iter().filter(|(key, _)| !key.starts_with("user.stead."));
         let new = NewInstance {
             name: format!("{COPY}{name}"),
@@ -259,7 +261,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             source: InstanceSource::Copy {
                 name: name.to_owned(),
                 project: None,
-                // Without snapshots an engine compares files, but it would delete those that are there.
+                // Without snapshots the engine compares files, but it would also delete the copy's existing snapshots.
                 instance_only: !with_snapshots && instance.snapshots.iter().flatten().next().is_none(),
                 refresh: true,
                 allow_inconsistent: false,
@@ -269,7 +271,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.client.create_instance(project, Some(&planned.to.0), &new).await
     }
 
-    /// From a stopped instance and its copy to the copy with the name and the identity of the instance.
+    /// Refreshes the copy of a stopped instance, then gives it the instance's name and identity.
     async fn exchange(&self, planned: &Move) -> Result<(), RetryReason> {
         let (project, name) = id(planned);
         let exchanged = async {
@@ -287,13 +289,13 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.act(&ends(planned), exchanged).await
     }
 
-    /// Gives an instance its name and settings back that an exchange has taken from it, unless its copy has run. Whether it
-    /// had lost its name.
+    /// Restores the original's name and settings after an interrupted swap, unless the copy has already run. Returns
+    /// whether the original was renamed back.
     pub(super) async fn untangle(&self, instance: &InstanceId) -> Result<bool, RetryReason> {
         self.untangle_if(instance, |copy| !has_run(copy)).await
     }
 
-    /// The same, unless its copy runs: it was refused to start just now, which engines note as a use.
+    /// Like [`Self::undo_swap`], for a copy that just failed to start. The engines record even a failed start as a use.
     pub(super) async fn untangle_refused(&self, instance: &InstanceId) -> Result<bool, RetryReason> {
         self.untangle_if(instance, |_| true).await
     }
@@ -317,7 +319,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             }
             self.client.rename_instance(project, &original, name).await?;
         }
-        // Before it starts with what its new name has changed. Anything else is released when its move has ended.
+        // Undo the effects of the rename before the instance starts. Otherwise the hold is released when the move ends.
         if let Some(now) = self.find_instance(project, name).await?
             && now.config.contains_key(TEMPLATE)
             && !power::may_run(&now)
@@ -327,7 +329,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         Ok(is_replaced)
     }
 
-    /// Deletes the original of an instance that runs in its place. False: it does not run.
+    /// Completes a move by deleting the original once the copy runs. Returns false if the copy is not running.
     pub(super) async fn conclude(
         &self,
         instance: &InstanceId,
@@ -361,13 +363,14 @@ impl<F: Fn(Event)> Mover<'_, F> {
             self.release(instance).await.map(|()| true)
         };
         concluded.await.map_err(|reason| match reason {
-            // It runs: the next run tries again, if this one cannot.
-            RetryReason::Refused(why) => RetryReason::Busy(format!("it runs, but {original} is left: {why}")),
+            // The instance is running, so leave the cleanup to a retry or to the next run.
+            RetryReason::Refused(why) => RetryReason::Busy(format!("it is running, but {original} could not be removed: {why}")),
             other => other,
         })
     }
 
-    /// Deletes the original of an instance that has run in its place and is about to start beside it, with its addresses.
+    /// Deletes the original of a copy that has already run and is about to start on the same member with the same
+    /// addresses.
     pub(super) async fn replace_for_good(
         &self,
         InstanceId { project, name }: &InstanceId,
@@ -381,7 +384,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         Ok(())
     }
 
-    /// Deletes a copy that is not needed any more, and what was made for it.
+    /// Deletes an unneeded copy and the base snapshot.
     async fn discard(&self, instance: &InstanceId) -> Result<(), RetryReason> {
         self.delete_copy(instance).await?;
         self.forget_base(instance).await
@@ -398,7 +401,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         Ok(())
     }
 
-    /// Cleans up after a move that nobody continues: a copy whose instance is there, or an original whose copy runs.
+    /// Cleans up after an abandoned move: deletes the copy if the instance exists, or the original if its copy is
+    /// running.
     pub(super) async fn tidy(&self, instance: &InstanceId) -> Result<(), RetryReason> {
         let InstanceId { project, name } = instance;
         for name in [name, &format!("{COPY}{name}"), &format!("{ORIGINAL}{name}")] {
@@ -412,12 +416,12 @@ impl<F: Fn(Event)> Mover<'_, F> {
         Ok(())
     }
 
-    /// Has the instance moved in the other way.
+    /// Removes the copy and falls back to the engine's move.
     async fn give_up(&self, planned: &Move, known: &Known, why: String) -> Result<bool, RetryReason> {
         if known.copied {
             self.untangle(&planned.instance).await.map_err(RetryReason::stranded)?;
             match self.discard(&planned.instance).await {
-                // What is left of it is not counted, and the next run tries again.
+                // Plans ignore a leftover copy, and the next run tries to delete it again.
                 Ok(()) | Err(RetryReason::Refused(_)) => {}
                 Err(other) => return Err(other),
             }
@@ -449,7 +453,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Replaces the settings of an instance, if there is something to replace.
+    /// Replaces an instance's configuration unless `config` returns `None`.
     async fn rewrite(
         &self,
         project: &str,
@@ -463,7 +467,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.client.change_instance(project, name, changed).await
     }
 
-    /// The original of an instance, if it has given its name to a copy.
+    /// Returns the original of an instance if a copy has taken its name.
     async fn original(
         &self,
         InstanceId { project, name }: &InstanceId,

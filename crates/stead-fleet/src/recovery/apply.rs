@@ -14,15 +14,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Pause before a command is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Timeout of one attempt of a repeated command: without a quorum an engine may never answer.
+/// Timeout for one attempt of a retried command. Without a quorum, the engine may never respond.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Carries out a plan. `folder`: that of the backup. `timeout` applies to each repeated command.
+/// Runs the steps of a plan. `dir` is the backup directory, and `timeout` applies to each retried command.
 ///
-/// # Errors
-/// [`RecoveryError`]. Completed steps are not undone; a new plan continues from there.
+/// Completed steps are not undone after a failure. A new plan continues from where this one stopped.
 pub async fn recover(
     shell: &dyn Shell,
     plan: &Plan,
@@ -51,7 +49,7 @@ pub async fn recover(
 
 async fn repeat(shell: &dyn Shell, plan: &Plan, step: &Step, timeout: Duration) -> Result<(), RecoveryError> {
     let began = Instant::now();
-    // A move continues on the server when its client ends, so it is not begun again while it may still run.
+    // A move keeps running on the server after its client exits, so do not retry it while it may still be in progress.
     let attempt_timeout = if step.way == Use::Until { ATTEMPT_TIMEOUT } else { timeout.max(ATTEMPT_TIMEOUT) };
     loop {
         let why = match tokio::time::timeout(attempt_timeout, run(shell, step)).await {
@@ -59,7 +57,7 @@ async fn repeat(shell: &dyn Shell, plan: &Plan, step: &Step, timeout: Duration) 
             Ok(Err(why)) => why,
             Err(_) => "it timed out".to_owned(),
         };
-        // An attempt that timed out, or the engine's own healing, may have moved the instance.
+        // A timed-out attempt or the engine's automatic healing may have moved the instance.
         if let Use::Move(item) = &step.way
             && let Ok(now) = on_lost_members(shell, plan).await
             && !now.iter().any(|other| other.label() == item.label())
@@ -85,7 +83,7 @@ fn failed(step: &Step, why: String) -> RecoveryError {
     RecoveryError::Command { member: step.member.clone(), command: typed(&step.argv), why }
 }
 
-/// What the running cluster records on the lost members now.
+/// Lists what the running cluster currently records on the lost members.
 async fn on_lost_members(shell: &dyn Shell, plan: &Plan) -> Result<Vec<Item>, RecoveryError> {
     let (member, daemon) = &plan.through;
     let inventory = Inventory::query(shell, member, daemon).await;

@@ -1,10 +1,10 @@
-//! What the cluster's database records on lost members, and what a recovery does with each record.
+//! Lists the database records that belong to lost members, and decides what a recovery does with each.
 //!
-//! `cluster remove --force` deletes the records of a member's instances, local custom volumes and buckets, and of images
-//! that no other member has (`ClearNode` in the engines' `db/node.go`, and the schema's cascades). It touches no disk.
-//! An instance on remote storage can be moved off an offline member, which only updates its record.
+//! `cluster remove --force` deletes the records of a member's instances, local custom volumes and buckets, and of
+//! images that no other member has (`ClearNode` in the engines' `db/node.go`, and the schema's cascades). It does not
+//! touch any disk. An instance on remote storage can be moved off an offline member, which only updates its record.
 //!
-//! The tables come from a running cluster or from a backup. Does not own the commands.
+//! The tables are read from a running cluster or from a backup.
 
 use crate::{
     daemon::{Daemon, rows, sql_list},
@@ -18,7 +18,7 @@ use std::{
 };
 use stead_placement::snapshot::MemberName;
 
-/// Drivers that keep their data on one member. Any other driver may be shared, so its records are never deleted.
+/// Drivers that store data on a single member. Any other driver may be shared, so its records are never deleted.
 const LOCAL_DRIVERS: [&str; 4] = ["btrfs", "dir", "lvm", "zfs"];
 /// Values of `storage_volumes.type`.
 const ROOT_VOLUMES: [&str; 2] = ["0", "3"];
@@ -28,7 +28,7 @@ const MEMBER_CREATED: &str = "0";
 /// Settings that restrict an instance, or the instances of a project, to cluster groups.
 const GROUP_KEYS: [&str; 2] = ["volatile.cluster.group", "restricted.cluster.groups"];
 
-/// The columns that are read. Tables with a `key` are filtered by [`GROUP_KEYS`].
+/// The columns to read. Tables with a `key` column are filtered by [`GROUP_KEYS`].
 const TABLES: [(&str, &[&str]); 12] = [
     ("nodes", &["id", "name", "arch", "state"]),
     ("projects", &["id", "name"]),
@@ -49,11 +49,10 @@ const OPTIONAL_TABLE: &str = "storage_buckets";
 /// Values by column name. NULL is the empty string.
 type Row = BTreeMap<&'static str, String>;
 
-/// The part of the cluster's database that a recovery needs.
+/// The tables of the cluster's database that a recovery needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory(BTreeMap<&'static str, Vec<Row>>);
 
-/// The kind of an [`Item`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
@@ -61,7 +60,6 @@ pub enum Kind {
     Instance,
     /// A custom storage volume, with its snapshots.
     Volume,
-    /// A storage bucket.
     Bucket,
     /// An image that no surviving member has.
     Image,
@@ -71,28 +69,24 @@ pub enum Kind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fate {
-    /// Its record is moved to this member.
+    /// The record is moved to this member.
     Moved(MemberName),
-    /// Its record is deleted: its data was only on the lost member.
+    /// The record is deleted, because the data existed only on the lost member.
     Deleted,
-    /// Its data may be intact, and it cannot be moved. No member is removed while it exists.
+    /// The data may be intact but the record cannot be moved. This blocks the removal of all lost members.
     Undecided,
 }
 
 /// A record that belongs to a lost member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Item {
-    /// The lost member.
     pub member: MemberName,
-    /// What it is.
     pub kind: Kind,
-    /// Its project.
     pub project: String,
-    /// Its name, or the fingerprint of an image.
+    /// The name, or the fingerprint of an image.
     pub name: String,
-    /// Name and driver of its storage pool; `None` for an image, and for an instance without a root volume.
+    /// Name and driver of the storage pool. `None` for an image or for an instance without a root volume.
     pub pool: Option<(String, String)>,
-    /// What the recovery does with it.
     pub fate: Fate,
 }
 
@@ -129,7 +123,7 @@ impl fmt::Display for Item {
 }
 
 impl Inventory {
-    /// Reads a database that was reconstructed from a backup. Returns `None` if its schema is not understood.
+    /// Reads a database that was reconstructed from a backup. Returns `None` if its schema is unknown.
     pub fn from_database(database: &Database) -> Option<Self> {
         let mut inventory = Self::default();
         for (table, columns) in TABLES {
@@ -139,15 +133,12 @@ impl Inventory {
         Some(inventory)
     }
 
-    /// Queries a cluster that has its quorum.
-    ///
-    /// # Errors
-    /// A query failed, or its output is not understood.
+    /// Queries a cluster that has a quorum.
     pub async fn query(shell: &dyn Shell, member: &MemberName, daemon: &Daemon) -> Result<Self, String> {
         let mut inventory = Self::default();
         for (table, columns) in TABLES {
-            // Hexadecimal values cannot be confused with the borders of the table that the client prints. The last
-            // row proves that the output was understood, and is complete.
+            // Hex-encode the values so that they cannot be confused with table borders. The final `end` row proves that
+            // the output is complete and was parsed correctly.
             let values: Vec<String> = columns.iter().map(|column| format!("hex({column})")).collect();
             let filter = match columns.contains(&"key") {
                 true => format!(" WHERE key IN ({})", sql_list(GROUP_KEYS)),
@@ -184,13 +175,13 @@ impl Inventory {
         self.find(table, "id", id).map(|row| row["name"].clone()).unwrap_or_default()
     }
 
-    /// Name and driver of the pool of a volume or bucket.
+    /// Returns the name and driver of a volume's or bucket's pool.
     fn pool(&self, volume: &Row) -> Option<(String, String)> {
         let pool = self.find("storage_pools", "id", &volume["storage_pool_id"])?;
         Some((pool["name"].clone(), pool["driver"].clone()))
     }
 
-    /// Lists everything on the lost members, with its fate.
+    /// Lists everything on the lost members, each with its disposition.
     pub fn fates(&self, lost: &BTreeSet<MemberName>) -> Vec<Item> {
         let member = |row: &Row| MemberName(self.name("nodes", &row["node_id"]));
         let is_lost = |row: &&Row| lost.contains(&member(row));
@@ -246,7 +237,8 @@ impl Inventory {
         items
     }
 
-    /// Reasons against moving an instance to a member, the most important first. The engine has the last word.
+    /// Ranks `node` as a target for `instance` by listing reasons against it, most important first. The engine makes
+    /// the final check.
     fn mismatches(&self, instance: &Row, node: &Row) -> [bool; 4] {
         let memberships = self.rows("nodes_cluster_groups").filter(|row| row["node_id"] == node["id"]);
         let groups: Vec<String> =
@@ -264,7 +256,7 @@ impl Inventory {
         ]
     }
 
-    /// The ephemeral instances on a member, as `PROJECT/NAME`. Stopping such an instance deletes it.
+    /// Lists the ephemeral instances on a member as `PROJECT/NAME`. Stopping such an instance deletes it.
     pub fn ephemeral_on(&self, member: &MemberName) -> Vec<String> {
         self.rows("instances")
             .filter(|row| row["ephemeral"] != "0" && self.name("nodes", &row["node_id"]) == member.0)
@@ -288,7 +280,7 @@ impl Inventory {
     }
 }
 
-/// Decodes the output of a query of [`Inventory::query`].
+/// Decodes the output of one query made by [`Inventory::query`].
 fn decode(output: &str, columns: usize) -> Option<Vec<Vec<String>>> {
     let mut cells: Vec<&str> = rows(output).filter_map(|row| row.first().copied()).collect();
     cells.pop().filter(|last| *last == "end")?;
@@ -304,7 +296,7 @@ fn decode(output: &str, columns: usize) -> Option<Vec<Vec<String>>> {
 pub(super) mod tests {
     use super::*;
 
-    /// Members a to d; b and c are the ones that get lost.
+    /// A cluster of members a to d, of which the tests lose b and c.
     pub const CLUSTER: &str = "
         nodes 1 a 2 0
         nodes 2 b 2 0

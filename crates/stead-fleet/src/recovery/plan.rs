@@ -1,6 +1,6 @@
-//! The plan of a recovery: commands on the surviving members, and the fate of everything on the lost ones.
+//! Plans a recovery: the commands to run on the surviving members, and what happens to everything on the lost ones.
 //!
-//! Removing a member cannot be undone, so it comes after every step that can fail. Pure: reads and runs nothing.
+//! Removing a member is irreversible, so it comes after every other step that can fail. This module does no I/O.
 
 use super::{
     Observed, RecoveryError,
@@ -18,80 +18,69 @@ use stead_placement::snapshot::MemberName;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Use {
-    /// It is run once.
     Once,
-    /// It is repeated until it succeeds.
+    /// Retry until the command succeeds.
     Until,
-    /// What it prints is kept beside the backup.
+    /// Save the command's output in the backup directory.
     Keep,
-    /// It is repeated until this instance has left its lost member. The engine refuses the move until that member has
-    /// missed enough heartbeats to count as offline.
+    /// Retry until this instance has left its lost member. The engine refuses the move until that member has missed
+    /// enough heartbeats to count as offline.
     Move(Item),
-    /// It is run once, after checking that it deletes nothing but what the plan lists.
+    /// Run once, after checking that the command deletes only what the plan lists.
     Remove,
 }
 
-/// A command on a member.
+/// A command to run on a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Step {
-    /// The member.
     pub member: MemberName,
-    /// The command's words.
     pub argv: Vec<String>,
-    /// What it is for.
+    /// What the command does, for display.
     pub why: String,
-    /// What is done with it.
     pub way: Use,
 }
 
-/// `MEMBER: COMMAND`, and what it is for.
+/// Formats the step as `MEMBER: COMMAND`, followed by its description.
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}\n   {}", self.member, typed(&self.argv), self.why)
     }
 }
 
-/// The plan of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// The member whose copy of the database is the cluster's from then on; none if the cluster works.
+    /// The member whose database the cluster restarts from, and its last entry. `None` if the cluster has a quorum.
     pub begins: Option<(MemberName, Position)>,
-    /// One after the other.
     pub steps: Vec<Step>,
     /// The members to remove.
     pub lost: BTreeSet<MemberName>,
-    /// Everything on those members; `None` if the database could not be read.
+    /// Everything on the lost members, or `None` if the database could not be read.
     pub items: Option<Vec<Item>>,
     /// Effects on the instances of surviving members.
     pub warnings: Vec<String>,
-    /// The member that is asked for the contents of the database.
+    /// The member through which the database is queried.
     pub(super) through: (MemberName, Daemon),
 }
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some((member, position)) = &self.begins {
-            writeln!(f, "the cluster begins anew with the database of {member}, which ends with {position}")?;
+            writeln!(f, "the cluster restarts from the database of {member}, which ends with {position}")?;
         }
         self.steps.iter().enumerate().try_for_each(|(n, step)| writeln!(f, "{}. {step}", n + 1))?;
         self.consequences().iter().try_for_each(|line| writeln!(f, "{line}"))
     }
 }
 
-/// The surviving member with the newest copy of the database.
-///
-/// # Errors
-/// [`RecoveryError::NoDatabase`].
+/// Returns the surviving member with the newest database, and that database's last entry.
 pub fn newest_copy(copies: &Manifest) -> Result<(&MemberName, Position), RecoveryError> {
     let positions = copies.members.iter().filter_map(|(member, kept)| Some((member, kept.position?)));
     positions.max_by_key(|(_, position)| *position).ok_or(RecoveryError::NoDatabase)
 }
 
 impl Plan {
-    /// Plans a recovery. `copies`: a backup of all surviving members. `inventory`: `None` if the database cannot be read.
-    ///
-    /// # Errors
-    /// [`RecoveryError::NoDatabase`].
+    /// Plans a recovery. `copies` is a backup of all surviving members. `inventory` is `None` if the database cannot be
+    /// read.
     pub fn new(
         observed: &Observed,
         lost: &BTreeSet<MemberName>,
@@ -120,15 +109,15 @@ impl Plan {
                 };
                 add(member, daemon.stop(), why, Use::Once);
             }
-            add(first, daemon.take_database(), "makes it the only member that holds the database", Use::Once);
+            add(first, daemon.take_database(), "makes this member the only database member", Use::Once);
             add(first, daemon.start(), "starts the daemon", Use::Once);
-            add(first, daemon.members(), "is repeated until the cluster answers", Use::Until);
+            add(first, daemon.members(), "retries until the cluster responds", Use::Until);
             for (member, daemon) in left.iter().filter(|(member, _)| **member != first) {
-                add(member, daemon.start(), "starts the daemon, which finds the others", Use::Once);
-                add(member, daemon.members(), "is repeated until the cluster answers there", Use::Until);
+                add(member, daemon.start(), "starts the daemon, which rejoins the cluster", Use::Once);
+                add(member, daemon.members(), "retries until the cluster responds on this member", Use::Until);
             }
         }
-        add(first, daemon.sql(".dump"), "keeps the whole database as text beside the backup", Use::Keep);
+        add(first, daemon.sql(".dump"), "saves an SQL dump in the backup directory", Use::Keep);
         let items = inventory.map(|inventory| inventory.fates(lost));
         for item in items.iter().flatten() {
             if let Fate::Moved(target) = &item.fate {
@@ -156,12 +145,13 @@ impl Plan {
         })
     }
 
-    /// Lines that name everything the plan stops, moves or deletes.
+    /// Describes everything that the plan stops, moves or deletes, one item per line.
     pub fn consequences(&self) -> Vec<String> {
         let items = match self.items.as_deref() {
             None => vec![
-                "the database cannot be read without a quorum: if the lost members have any instance, volume or \
-                 image, the run stops before removing them, and the next dry run lists these"
+                "the database cannot be read without a quorum; if the lost members have any instances, \
+                 volumes or images, the recovery stops before removing them, and the next dry run lists \
+                 them"
                     .to_owned(),
             ],
             Some([]) => vec!["the lost members have no instances or custom volumes".to_owned()],
@@ -170,7 +160,7 @@ impl Plan {
         items.into_iter().chain(self.warnings.iter().map(|warning| format!("warning: {warning}"))).collect()
     }
 
-    /// Of the items that are on the lost members now, those that the plan does not list as deleted.
+    /// Filters the items that are currently on the lost members down to those that the plan does not list as deleted.
     pub(super) fn unexpected(&self, now: Vec<Item>) -> Vec<Item> {
         let planned = self.items.as_deref().unwrap_or_default();
         now.into_iter().filter(|item| item.fate != Fate::Deleted || !planned.contains(item)).collect()
@@ -207,7 +197,7 @@ mod tests {
     }
 
     fn plan(observed: &Observed, inventory: Option<&Inventory>) -> Plan {
-        // A higher term is newer, whatever the number of entries.
+        // The higher term wins, regardless of the entry index.
         Plan::new(observed, &names(&["b", "c"]), &copies(&[("a", 4, 900), ("d", 5, 870)]), inventory).unwrap()
     }
 
@@ -216,7 +206,7 @@ mod tests {
         let (observed, inventory) = (observed(&["a", "d"]), Inventory::parse(CLUSTER));
         let text = plan(&observed, Some(&inventory)).to_string();
         assert!(text.starts_with(
-            "the cluster begins anew with the database of d, which ends with entry 870 of term 5"
+            "the cluster restarts from the database of d, which ends with entry 870 of term 5"
         ));
         assert!(text.contains("3. d: incus admin cluster recover-from-quorum-loss"), "{text}");
         assert!(text.contains("\ncustom volume data on b (project default): deleted"), "{text}");

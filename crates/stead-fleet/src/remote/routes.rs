@@ -1,8 +1,9 @@
-//! Which member addresses of a remote this host may connect to.
+//! Decides which member addresses of a remote this host may connect to.
 //!
-//! An address that the user named, in the token or with `--address`, is always permitted. Other addresses come from the cluster
-//! itself and may mean something else on this host, so [`stead_os::route`] applies to them. A named address that is reached
-//! through the default route marks its /24 or /64 as routed, so that a routed cluster keeps its failover.
+//! An address from the token or from `--address` is always permitted. Other addresses are reported by the cluster and
+//! may belong to a different machine on this host's networks, so they must pass [`stead_os::route`]. If a
+//! user-specified address is reached through the default route, its /24 or /64 counts as routed, which preserves
+//! failover for routed clusters.
 
 use futures_util::future::join_all;
 use ipnet::IpNet;
@@ -13,10 +14,10 @@ use stead_incus::{
 };
 use stead_os::route::{self, RouteError};
 
-/// Checks an `address:port`, given those that the user named.
+/// Checks that this host may connect to `address`. `named` lists the addresses that the user specified.
 ///
 /// # Errors
-/// The address does not resolve, or no permitted route leads to it. The message includes the remedy.
+/// Fails if the address does not resolve or has no permitted route. The message explains how to fix that.
 pub(super) async fn check(address: &str, named: &[String]) -> io::Result<()> {
     if named.iter().any(|own| own == address) {
         return Ok(());
@@ -31,7 +32,7 @@ pub(super) async fn check(address: &str, named: &[String]) -> io::Result<()> {
     Ok(())
 }
 
-/// The networks that may be reached through the default route.
+/// Returns the networks that may be reached through the default route.
 async fn routed(named: &[String]) -> Result<Vec<IpNet>, RouteError> {
     let named = join_all(named.iter().map(|address| resolve(address))).await.into_iter().flatten().flatten();
     let by_default_route =
@@ -43,20 +44,20 @@ async fn resolve(address: &str) -> io::Result<Vec<IpAddr>> {
     Ok(tokio::net::lookup_host(address).await?.map(|found| found.ip()).collect())
 }
 
-/// Whether all members may be probed. A partial probe is useless: the members left out would count as a lost majority.
+/// Returns whether all members may be probed. A partial probe would misreport the skipped members as a lost quorum.
 pub(super) async fn permit_all(known: &Known, named: &[String]) -> bool {
     let checks = known.members.iter().map(|member| check(&member.address, named));
     join_all(checks).await.iter().all(Result::is_ok)
 }
 
-/// Probes the members of the cluster behind `client`. The result is empty, and so inconclusive, if this host may not connect to
-/// all of them.
+/// Probes the members of the cluster behind `client`. Returns an empty, inconclusive result unless this host may
+/// connect to all of them.
 pub async fn probe_members(client: &Client, known: &Known) -> Probed {
     match client.endpoint() {
         Endpoint::Https { address, .. } if !permit_all(known, std::slice::from_ref(address)).await => {
             Probed::default()
         }
-        // Behind a unix socket this host is a member, and its engine connects to the same addresses.
+        // With a unix socket, this host is a member and its engine already connects to these addresses.
         _ => known.probe().await,
     }
 }

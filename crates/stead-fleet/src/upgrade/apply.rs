@@ -1,8 +1,8 @@
-//! Carries an upgrade out: a match over steps, each noted on disk before it is taken.
+//! Executes a host upgrade plan, saving its progress to disk before each step.
 //!
-//! Chooses nothing: order and steps are the plan's. Before each turn the cluster is observed anew and has to pass the gate; the majority
-//! is checked again before each step that takes the member away. A step may be done twice if the run was killed in it; a reboot is not,
-//! because the host's boot was noted.
+//! Before each member's turn, the cluster is observed again and must pass the safety checks. The quorum is checked
+//! again before every step that can take the member down. A step that was interrupted is repeated, except for a reboot,
+//! which is detected by the saved boot ID.
 
 use super::{
     World,
@@ -26,81 +26,64 @@ use stead_os::PathError;
 use stead_placement::snapshot::{InstanceId, MemberName};
 use tokio::sync::watch;
 
-/// Pause between two looks at a member that is away.
 const LOOK: Duration = Duration::from_secs(1);
-/// How often a cluster may have no answer before an upgrade is planned, as during an election.
+/// Number of times the safety checks are tried before a turn, which rides out a leader election.
 const TRIES: u32 = 20;
 
-/// What happens.
+/// Progress of a host upgrade.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// An upgrade that did not end is gone on with.
+    /// An interrupted upgrade resumes at this member.
     Continues(MemberName),
-    /// A step begins.
     Begins(MemberName, Step),
-    /// What an evacuation or a restoration does.
+    /// Progress of an evacuation or a restore.
     Moves(rebalance::Event),
-    /// A member is waited for, and why it does not count as well yet.
+    /// The upgrade is waiting for a member, for the given reason.
     Waits(MemberName, String),
-    /// A member's turn has ended.
     Done(MemberName),
-    /// The next member is waited with, for so many seconds.
+    /// The upgrade pauses for this many seconds before the next member.
     Pauses(u64),
 }
 
-/// How an upgrade ended.
+/// The result of a host upgrade.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Members that had their turn.
+    /// The members that were upgraded.
     pub done: Vec<MemberName>,
-    /// Members that are left, because the run was asked to stop or the window closed.
+    /// The members that remain because the run was interrupted or the window closed.
     pub left: Vec<MemberName>,
-    /// Instances that did not return to their members, and why.
+    /// The instances that did not return to their members, each with an explanation.
     pub staying: Vec<(InstanceId, String)>,
 }
 
-/// Why an upgrade stopped. What it had begun is on disk: the same command goes on.
+/// A failed host upgrade. Its progress is saved, so rerunning the command resumes it.
 #[derive(Debug, thiserror::Error)]
 pub enum UpgradeError {
-    /// Another upgrade of the cluster has not ended.
-    #[error("an upgrade with other options was left at {0}")]
+    #[error("an unfinished upgrade with different options stopped at {0}")]
     Other(MemberName),
-    /// The gate is shut.
-    #[error("{member} may not go now: {}", obstacles.join("; "))]
+    /// The safety checks failed.
+    #[error("cannot take {member} out of service: {}", obstacles.join("; "))]
     Gate {
-        /// The member whose turn it is.
         member: MemberName,
-        /// What is in the way.
         obstacles: Vec<String>,
     },
-    /// A step has failed.
     #[error("{member}: cannot {step}: {why}")]
     Step {
-        /// The member.
         member: MemberName,
-        /// The step.
         step: Step,
-        /// Why.
         why: String,
     },
-    /// The member did not get well.
-    #[error("{member} is not well after {after_s} s: {why}")]
+    #[error("{member} did not become healthy within {after_s} s: {why}")]
     Unwell {
-        /// The member.
         member: MemberName,
-        /// How long it was waited for.
         after_s: u64,
-        /// What is missing.
         why: String,
     },
-    /// Its instances cannot be moved.
     #[error(transparent)]
     Evacuation(#[from] EvacuationError),
-    /// The progress cannot be read or written.
     #[error(transparent)]
     Progress(#[from] PathError),
-    /// The cluster cannot be asked.
-    #[error("cannot ask the cluster: {0}")]
+    #[error("cannot query the cluster: {0}")]
     Ask(String),
 }
 
@@ -113,17 +96,19 @@ impl Failure for UpgradeError {
         }
     }
     fn hint(&self) -> Option<String> {
-        let again = "the same command goes on where this one stopped";
+        let again = "rerun the command to resume";
         match self {
-            Self::Other(_) => Some("give the options of then to end it, or --anew to forget it".into()),
+            Self::Other(_) => Some("rerun with the original options to finish it, or pass --restart to start over".into()),
             Self::Gate { .. } => {
-                Some(format!("no member was taken away; `stead fleet health` shows the cluster, and {again}"))
+                Some(format!("no member was taken out of service; check the cluster with `stead fleet health`, then {again}"))
             }
             Self::Unwell { member, .. } => Some(format!(
-                "no other member was touched: repair {member} until `stead fleet health` finds it well, and {again}"
+                "no other member was changed; repair {member} until `stead fleet health` reports it as \
+                 healthy, then {again}"
             )),
             Self::Step { member, .. } => Some(format!(
-                "no other member was touched, and {again}; `stead fleet restore {member}` ends the turn instead"
+                "no other member was changed; {again}, or run `stead fleet restore {member}` to put the \
+                 member back in service"
             )),
             Self::Evacuation(source) => source.hint(),
             Self::Progress(_) | Self::Ask(_) => None,
@@ -131,34 +116,29 @@ impl Failure for UpgradeError {
     }
 }
 
-/// How an upgrade is carried out.
+/// The environment in which an upgrade runs.
 #[derive(Clone, Copy)]
 pub struct Way<'a> {
-    /// The cluster and its hosts.
     pub world: &'a dyn World,
-    /// How instances are moved, and the windows in which a turn may begin. Its client is replaced by one that answers.
+    /// Parameters for moving instances, and the windows in which a turn may start. Its client is replaced by a fresh
+    /// connection at each step.
     pub request: Request<'a>,
-    /// How long a member may take to be well again.
+    /// Time allowed for a member to become healthy again.
     pub patience: Duration,
-    /// The time.
     pub clock: Clock<'a>,
-    /// Is called with what happens.
     pub tell: &'a dyn Fn(Event),
 }
 
 impl std::fmt::Debug for Way<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Way")
+        f.debug_struct("Context")
             .field("request", &self.request)
-            .field("patience", &self.patience)
+            .field("timeout", &self.patience)
             .finish_non_exhaustive()
     }
 }
 
-/// Observes the cluster and plans its upgrade.
-///
-/// # Errors
-/// The cluster does not answer.
+/// Observes the cluster and plans the upgrade of its hosts.
 pub async fn plan(way: Way<'_>, wanted: &Wanted) -> Result<Plan, UpgradeError> {
     let health = way.world.health().await.map_err(UpgradeError::Ask)?;
     if let Some(unknown) = wanted.members.iter().find(|m| health.member(&m.0).is_none()) {
@@ -182,7 +162,7 @@ pub async fn plan(way: Way<'_>, wanted: &Wanted) -> Result<Plan, UpgradeError> {
         }
         match evacuation::planned(way.request, &member, way.clock, &|_| {}).await {
             Ok(evacuation) => drop(evacuations.insert(member, evacuation)),
-            // Its health says so.
+            // The health check reports offline members.
             Err(EvacuationError::Offline(_)) => {}
             Err(e) => return Err(e.into()),
         }
@@ -207,11 +187,8 @@ async fn of_host(shell: &dyn Shell, member: &MemberName) -> Option<Kernels> {
     Kernels::of(&ran.stdout)
 }
 
-/// Upgrades the members of a cluster, one after the other. `stop`: true when no further member is to go. `anew`: an upgrade
-/// that did not end is forgotten.
-///
-/// # Errors
-/// [`UpgradeError`]. No other member is touched then.
+/// Upgrades the members one at a time and aborts at the first failure. Once `stop` is true, the current member is
+/// finished and no other is started. `restart` discards the progress of an interrupted upgrade.
 pub async fn upgrade(
     way: Way<'_>,
     wanted: &Wanted,
@@ -273,13 +250,14 @@ pub async fn upgrade(
     Ok(report)
 }
 
-/// Whether a member that its turn had evacuated is in service again, as after `stead fleet restore`.
+/// Returns whether a member that this upgrade evacuated is back in service, for example after `stead fleet restore`.
 async fn is_restored(way: Way<'_>, member: &MemberName) -> Result<bool, UpgradeError> {
     let listed = async || way.world.connect().await?.member(&member.0).await.map_err(|e| stead_os::chain(&e));
     Ok(patiently(way, member, listed).await?.value.status != "Evacuated")
 }
 
-/// Waits until the database has its majority without a member. Another one may have failed since the gate.
+/// Waits until the cluster would keep its quorum without `member`. Another member may have failed since the turn
+/// started.
 async fn dispensable(way: Way<'_>, member: &MemberName) -> Result<(), String> {
     let began = Instant::now();
     let mut told = String::new();
@@ -297,7 +275,8 @@ async fn dispensable(way: Way<'_>, member: &MemberName) -> Result<(), String> {
     }
 }
 
-/// Observes the cluster before a turn; how many members vote. An election or a heartbeat that was missed is waited for.
+/// Runs the safety checks before a turn and returns the number of voters. Retries briefly to ride out an election or a
+/// missed heartbeat.
 async fn passes(way: Way<'_>, member: &MemberName, wanted: &Wanted) -> Result<usize, UpgradeError> {
     let mut tries = 0;
     loop {
@@ -328,7 +307,7 @@ async fn passes(way: Way<'_>, member: &MemberName, wanted: &Wanted) -> Result<us
     }
 }
 
-/// Takes the steps that are left of a member's turn.
+/// Runs the remaining steps of a member's turn.
 async fn take_turn(
     way: Way<'_>,
     turn: &Turn,
@@ -357,7 +336,7 @@ async fn take_turn(
             Step::Evacuate | Step::Restore => {
                 let client = patiently(way, member, async || way.world.connect().await).await?;
                 let request = Request { client: &client, windows: &[], ..way.request };
-                // A turn that has begun is ended, whoever asks to stop.
+                // Never interrupt a turn that has started.
                 let (_keep, never) = watch::channel(false);
                 let tell = |event| (way.tell)(Event::Moves(event));
                 let ended = match step {
@@ -371,7 +350,7 @@ async fn take_turn(
                     .summary
                     .owed
                     .iter()
-                    .map(|(id, why)| format!("{id} ran and is stopped: {why}"))
+                    .map(|(id, why)| format!("{id} was running and is now stopped: {why}"))
                     .collect();
                 if !owed.is_empty() {
                     return Err(failed(owed.join("; ")));
@@ -380,7 +359,7 @@ async fn take_turn(
                     Step::Evacuate if !ended.is_done => {
                         return Err(failed("some of its instances were not moved".to_owned()));
                     }
-                    // They run elsewhere.
+                    // Not an error: these instances are running on other members.
                     Step::Restore => report.staying.extend(ended.staying),
                     _ => {}
                 }
@@ -391,7 +370,7 @@ async fn take_turn(
     Ok(())
 }
 
-/// Runs a command line on this host. Its output goes where that of this program goes.
+/// Runs a shell command on this host with inherited stdout and stderr.
 async fn here(command: &str) -> Result<(), String> {
     let mut shell = tokio::process::Command::new("sh");
     stead_os::command::share_ctrl_c(shell.as_std_mut());
@@ -403,7 +382,7 @@ async fn here(command: &str) -> Result<(), String> {
     }
 }
 
-/// Runs a command line on a member's host.
+/// Runs a shell command on a member's host.
 pub(crate) async fn there(shell: &dyn Shell, member: &MemberName, command: &str) -> Result<(), String> {
     let argv = ["sh", "-c", command].map(str::to_owned);
     let ran = shell.run(&member.0, &argv).await?;
@@ -414,7 +393,7 @@ pub(crate) async fn there(shell: &dyn Shell, member: &MemberName, command: &str)
     }
 }
 
-/// Reboots a host, unless it has been rebooted since `before`, and waits until it has.
+/// Reboots a host unless its boot ID already differs from `before`, and waits until it has booted.
 async fn reboot(way: Way<'_>, member: &MemberName, before: &str) -> Result<(), UpgradeError> {
     let began = Instant::now();
     let is_another = async || way.world.boot_id(&member.0).await.is_ok_and(|now| now != before);
@@ -422,7 +401,7 @@ async fn reboot(way: Way<'_>, member: &MemberName, before: &str) -> Result<(), U
     if !is_another().await
         && let Err(why) = way.world.reboot(&member.0).await
     {
-        // Often the connection ends before the answer.
+        // Not fatal: the connection often drops before the command returns.
         said = format!(": {why}");
     }
     while !is_another().await {
@@ -431,7 +410,7 @@ async fn reboot(way: Way<'_>, member: &MemberName, before: &str) -> Result<(), U
             return Err(UpgradeError::Unwell {
                 member,
                 after_s,
-                why: format!("its host has not booted again{said}"),
+                why: format!("its host has not come back from the reboot{said}"),
             });
         }
         tokio::time::sleep(LOOK).await;
@@ -439,7 +418,7 @@ async fn reboot(way: Way<'_>, member: &MemberName, before: &str) -> Result<(), U
     Ok(())
 }
 
-/// Waits until a member is well, and answers from the cluster's database.
+/// Waits until a member is healthy and can read the cluster's database.
 async fn well(way: Way<'_>, member: &MemberName, voters: usize) -> Result<(), UpgradeError> {
     let began = Instant::now();
     let mut told = String::new();
@@ -468,7 +447,7 @@ async fn well(way: Way<'_>, member: &MemberName, voters: usize) -> Result<(), Up
     }
 }
 
-/// Has a member answer what it must look up in the cluster's database.
+/// Sends the member a request that needs the cluster's database.
 async fn reads(way: Way<'_>, member: &MemberName) -> Result<(), String> {
     let client = way.world.connect().await?;
     let asked = async {
@@ -480,7 +459,8 @@ async fn reads(way: Way<'_>, member: &MemberName) -> Result<(), String> {
     asked.await.map_err(|e: Error| stead_os::chain(&e))
 }
 
-/// An answer of the cluster, also while the member that took requests is the one that is away.
+/// Retries a cluster request until the timeout, since the member that was handling requests may be the one that is
+/// down.
 async fn patiently<T>(
     way: Way<'_>,
     member: &MemberName,

@@ -1,26 +1,26 @@
-//! Which kernel a host runs, and which it would boot.
+//! Determines whether a host has a newer kernel installed than the one it is running.
 //!
-//! Owns the question and what the names of kernels mean. A function of text: whoever can run programs on the host asks.
+//! The caller runs [`QUERY`] on the host, and this module parses the output.
 
 use serde::Serialize;
 use std::cmp::Ordering;
 
-/// Prints the release of the running kernel, then the files of all installed ones: in /boot (Debian, Ubuntu, SUSE), or beside
-/// their modules (Fedora, Arch).
+/// Prints the running kernel's release, then the paths of all installed kernels. These are in /boot on Debian, Ubuntu
+/// and SUSE, and next to their modules on Fedora and Arch.
 pub const QUESTION: [&str; 3] =
     ["sh", "-c", "uname -r; ls -d /boot/vmlinuz-* /lib/modules/*/vmlinuz 2>/dev/null; true"];
 
-/// The kernels of a host.
+/// The running and the newest installed kernel of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Kernels {
-    /// The release of the running one.
     pub running: String,
-    /// The release of the newest one that is installed, of the same flavour if there is one. None: the host boots none of its own, as a container.
+    /// The newest installed release, preferring the running kernel's flavour. `None` if the host has no kernel of its
+    /// own, like a container.
     pub newest: Option<String>,
 }
 
 impl Kernels {
-    /// From the answer to [`QUESTION`].
+    /// Parses the output of [`QUERY`].
     pub fn of(answer: &str) -> Option<Self> {
         let mut lines = answer.lines().map(str::trim).filter(|l| !l.is_empty());
         let running = lines.next()?.to_owned();
@@ -28,26 +28,28 @@ impl Kernels {
             Some(release) => Some(release),
             None => path.strip_prefix("/lib/modules/")?.strip_suffix("/vmlinuz"),
         });
-        // Fedora's rescue kernel has the machine's id for a release.
+        // Fedora's rescue kernel is named after the machine ID, not a release.
         let installed = installed.filter(|r| !r.contains("rescue") && !r.ends_with(".old"));
-        // A host that runs `amd64` beside `rt-amd64` would be rebooted in vain, each time.
+        // Prefer the running flavour. Otherwise a host that runs `amd64` and also has `rt-amd64` installed would always
+        // look outdated.
         let is_alike = |release: &str| flavour(release) == flavour(&running);
         let newest = installed.max_by(|a, b| is_alike(a).cmp(&is_alike(b)).then_with(|| order(a, b)));
         Some(Self { running, newest: newest.map(str::to_owned) })
     }
 
-    /// Whether a reboot brings a newer kernel.
+    /// Returns whether a reboot would boot a newer kernel.
     pub fn is_outdated(&self) -> bool {
         self.newest.as_ref().is_some_and(|newest| order(newest, &self.running) == Ordering::Greater)
     }
 }
 
-/// The words at the end of a release: `rt-amd64` of `6.12.57+deb13-rt-amd64`, `generic` of `6.8.0-45-generic`.
+/// Returns the trailing words of a release: `rt-amd64` for `6.12.57+deb13-rt-amd64`, or `generic` for
+/// `6.8.0-45-generic`.
 fn flavour(release: &str) -> Vec<&str> {
     release.rsplit('-').take_while(|word| word.starts_with(|c: char| c.is_ascii_alphabetic())).collect()
 }
 
-/// Compares releases as `sort -V` does: numbers by their value, the rest as text.
+/// Compares versions like `sort -V`: digits numerically and everything else as text.
 pub(crate) fn order(a: &str, b: &str) -> Ordering {
     let (mut a, mut b) = (a, b);
     while !a.is_empty() && !b.is_empty() {
@@ -67,7 +69,7 @@ pub(crate) fn order(a: &str, b: &str) -> Ordering {
     a.len().cmp(&b.len())
 }
 
-/// Takes the digits at the beginning, or all until the next digit.
+/// Splits off the leading run of digits or of non-digits.
 fn part<'a>(text: &mut &'a str) -> &'a str {
     let digits = text.starts_with(|c: char| c.is_ascii_digit());
     let end = text.find(|c: char| c.is_ascii_digit() != digits).unwrap_or(text.len());

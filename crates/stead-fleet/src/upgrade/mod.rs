@@ -1,13 +1,7 @@
-//! Upgrades of hosts, member by member: observe, plan, check, apply.
+//! Upgrades the hosts or the engine of a cluster.
 //!
-//! | module | owns |
-//! |---|---|
-//! | [`kernel`] | whether a member runs an older kernel than it has |
-//! | [`plan`] | pure: whose turn comes when, and its steps; the gate before each turn |
-//! | [`progress`] | what is on disk, so that a killed run is gone on with |
-//! | [`apply`] | a match over steps |
-//!
-//! Does not own evacuations ([`crate::evacuation`]), nor how a host is rebooted ([`World`]).
+//! Both kinds of upgrade observe the cluster, compute a plan, check it, and then apply it while saving their progress,
+//! so that an interrupted upgrade can be resumed. They reach the cluster and its hosts through [`World`].
 
 pub mod apply;
 pub mod kernel;
@@ -22,21 +16,21 @@ use futures_util::future::LocalBoxFuture;
 use stead_incus::Client;
 use stead_placement::snapshot::MemberName;
 
-/// An answer, or why there is none, in words.
 pub type Answer<'a, T> = LocalBoxFuture<'a, Result<T, String>>;
 
-/// The cluster and its hosts, as an upgrade needs them.
+/// Access to a cluster and its hosts during an upgrade.
 pub trait World {
-    /// A client of the cluster, through any member that answers now.
+    /// Connects to any member that currently responds.
     fn connect(&self) -> Answer<'_, Client>;
-    /// How the cluster is now.
+    /// Evaluates the cluster's current health.
     fn health(&self) -> Answer<'_, Health>;
-    /// What is another one after each boot of a member's host.
+    /// Returns a value that changes each time the member's host boots.
     fn boot_id<'a>(&'a self, member: &'a str) -> Answer<'a, String>;
-    /// Reboots a member's host; does not wait for it.
+    /// Starts a reboot of a member's host without waiting for it.
     fn reboot<'a>(&'a self, member: &'a str) -> Answer<'a, ()>;
-    /// Has a member boot another image, and waits until it has.
+    /// Boots a member from another image and waits until it is up.
     fn renew<'a>(&'a self, member: &'a str, image: &'a str) -> Answer<'a, ()>;
-    /// Has members boot another image at the same time, and waits until their hosts have. Their engines may wait for other members.
+    /// Boots several members from another image in parallel and waits for their hosts. Their engines may still be
+    /// waiting for other members.
     fn renew_together<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> Answer<'a, ()>;
 }

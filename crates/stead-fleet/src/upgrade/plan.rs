@@ -1,6 +1,5 @@
-//! The plan of an upgrade, and the gate that each member has to pass when its turn comes. Pure.
-//!
-//! Owns the order of members, the steps of a turn, and when a member may go and is back. Asks nobody.
+//! Plans a host upgrade: the order of the members, the steps for each, and the checks before a member goes down and
+//! after it returns. This module does no I/O.
 
 use super::kernel::Kernels;
 use crate::{
@@ -11,28 +10,27 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt};
 use stead_placement::snapshot::MemberName;
 
-/// A heartbeat older than this, in milliseconds, makes a member offline: the engines' default for `cluster.offline_threshold`.
+/// The engines' default `cluster.offline_threshold`. A member with an older heartbeat counts as offline.
 const OFFLINE_MS: u64 = 20_000;
 
-/// What is to be done to the members.
+/// The options of a host upgrade. In `before`, `run` and `after`, `{member}` is replaced by the member's name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Wanted {
-    /// The members; none: all.
+    /// The members to upgrade, or empty for all.
     pub members: Vec<MemberName>,
-    /// A command line for the shell of this host before each turn. In all three, `{member}` stands for the member's name.
+    /// A shell command to run on this host before each turn.
     pub before: Option<String>,
-    /// A command line for the shell of the member's host.
+    /// A shell command to run on the member's host.
     pub run: Option<String>,
-    /// The image that the member is to boot, one of Stead's.
+    /// A Stead image for the member to boot.
     pub image: Option<String>,
-    /// Reboot the host.
     pub reboot: bool,
-    /// A command line for the shell of this host after each turn.
+    /// A shell command to run on this host after each turn.
     pub after: Option<String>,
-    /// Pause between two members, in seconds.
+    /// Pause between members.
     pub pause_s: u64,
-    /// Leave out members that run their newest kernel.
+    /// Skip members that already run their newest kernel.
     pub only_needed: bool,
     /// Stop instances that cannot be moved.
     pub stop_stuck: bool,
@@ -42,33 +40,29 @@ pub struct Wanted {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Step {
-    /// Runs a command line on this host.
+    /// Run a shell command on this host.
     Hook {
-        /// For its shell.
         command: String,
     },
-    /// Moves the member's instances away.
+    /// Move the member's instances to other members.
     Evacuate,
-    /// Runs a command line on the member's host.
+    /// Run a shell command on the member's host.
     Run {
-        /// For its shell.
         command: String,
     },
-    /// Has the member boot another image.
+    /// Boot the member from another image.
     Renew {
-        /// Its name.
         image: String,
     },
-    /// Reboots the member's host.
     Reboot,
-    /// Waits until the member is well.
+    /// Wait until the member is healthy.
     Await,
-    /// Brings its instances back.
+    /// Move the member's instances back.
     Restore,
 }
 
 impl Step {
-    /// Whether the member may be away during the step, or because of it.
+    /// Returns whether the step can take the member down.
     pub fn disrupts(&self) -> bool {
         matches!(self, Self::Run { .. } | Self::Renew { .. } | Self::Reboot)
     }
@@ -77,59 +71,52 @@ impl Step {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Hook { command } => write!(f, "run `{command}` here"),
+            Self::Hook { command } => write!(f, "run `{command}` locally"),
             Self::Evacuate => f.write_str("evacuate"),
-            Self::Run { command } => write!(f, "run `{command}` there"),
+            Self::Run { command } => write!(f, "run `{command}` on the member"),
             Self::Renew { image } => write!(f, "boot image {image}"),
             Self::Reboot => f.write_str("reboot"),
-            Self::Await => f.write_str("wait until it is well"),
+            Self::Await => f.write_str("wait until healthy"),
             Self::Restore => f.write_str("restore"),
         }
     }
 }
 
-/// A member's turn.
+/// The steps that upgrade one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Turn {
-    /// The member.
     pub member: MemberName,
-    /// Its steps, in their order.
     pub steps: Vec<Step>,
 }
 
-/// A member without a turn.
+/// A member that the upgrade skips.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Skipped {
-    /// The member.
     pub member: MemberName,
-    /// Why.
     pub why: String,
 }
 
-/// What is known of a cluster before an upgrade.
+/// The state of a cluster before a host upgrade.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Observed {
-    /// Its health.
     pub health: Health,
-    /// The kernels of members on which programs can be run.
+    /// The kernels of the members with shell access.
     pub kernels: BTreeMap<MemberName, Kernels>,
-    /// For each member, its evacuation as it would be now.
+    /// The evacuation plan for each member.
     pub evacuations: BTreeMap<MemberName, Evacuation>,
-    /// The member in whose turn an earlier upgrade ended.
+    /// The member at which an earlier upgrade was interrupted.
     pub unfinished: Option<MemberName>,
 }
 
-/// The plan of an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Plan {
-    /// One after the other.
+    /// The turns, in execution order.
     pub turns: Vec<Turn>,
-    /// Members that are left as they are.
     pub skipped: Vec<Skipped>,
-    /// What is in the way, by member, if nothing changes before its turn.
+    /// Problems that will block a member's turn unless they are fixed first.
     pub obstacles: BTreeMap<MemberName, Vec<String>>,
-    /// How many instances each member's turn moves away.
+    /// The number of instances that each member's evacuation moves.
     pub moves: BTreeMap<MemberName, usize>,
 }
 
@@ -147,18 +134,18 @@ impl fmt::Display for Plan {
                 .collect();
             writeln!(f, "{}. {member}: {}", n + 1, steps.join(", "))?;
             for obstacle in self.obstacles.get(member).into_iter().flatten() {
-                writeln!(f, "   but {obstacle}")?;
+                writeln!(f, "   blocked: {obstacle}")?;
             }
         }
         for Skipped { member, why } in &self.skipped {
-            writeln!(f, "{member} stays as it is: {why}")?;
+            writeln!(f, "{member} is skipped: {why}")?;
         }
         if self.turns.is_empty() { writeln!(f, "nothing to do") } else { Ok(()) }
     }
 }
 
 impl Plan {
-    /// Plans an upgrade. The leader of the database comes last: each time it goes, another one is elected.
+    /// Plans a host upgrade. The database leader goes last, because taking the leader down triggers an election.
     pub fn new(observed: &Observed, wanted: &Wanted) -> Self {
         let mut plan = Self {
             turns: Vec::new(),
@@ -187,7 +174,7 @@ impl Plan {
             let moves = evacuation.map_or(0, |e| e.moves.len());
             plan.moves.insert(member.clone(), moves);
             let mut steps = steps(&member, wanted);
-            // Whoever evacuated it had a reason.
+            // A member that an operator evacuated beforehand stays evacuated.
             if m.state.as_deref() == Some("evacuated") && observed.unfinished.as_ref() != Some(&member) {
                 steps.retain(|step| *step != Step::Restore);
             }
@@ -197,10 +184,10 @@ impl Plan {
     }
 }
 
-/// Why a member needs no reboot, if it does not.
+/// Returns the reason why a member needs no reboot, or `None` if it needs one.
 fn current(kernels: Option<&Kernels>) -> Option<String> {
     match kernels {
-        None => Some("its kernels are unknown, because no program can be run there".to_owned()),
+        None => Some("its kernels cannot be inspected without shell access".to_owned()),
         Some(k) if k.is_outdated() => None,
         Some(k) => Some(format!("it runs {}, and no newer kernel is installed", k.running)),
     }
@@ -223,8 +210,8 @@ fn steps(member: &MemberName, wanted: &Wanted) -> Vec<Step> {
     all.into_iter().flatten().collect()
 }
 
-/// What speaks against taking a member away now: the cluster is not well, the database would lose its majority, or instances
-/// have nowhere to go.
+/// Lists the reasons why `member` cannot go down now: the cluster is unhealthy, it would lose its quorum, or instances
+/// cannot be moved.
 pub fn gate(
     health: &Health,
     member: &MemberName,
@@ -238,39 +225,40 @@ pub fn gate(
     obstacles
 }
 
-/// Why the database has no majority without a member; none if it has.
+/// Returns an explanation if the cluster would have no quorum without `member`.
 pub fn indispensable(health: &Health, member: &MemberName) -> Option<String> {
     let own = health.member(&member.0);
     let Quorum { voters, answering, needed, .. } = health.quorum;
     let left = answering
         - usize::from(own.is_some_and(|m| m.api == Some(Api::Ready) && m.role.is_some_and(Role::votes)));
     (health.quorum.holds != Some(true) || left < needed).then(|| {
-        format!("without {member}, {left} of {voters} voters would answer, and the cluster's database needs {needed}")
+        format!("without {member}, only {left} of {voters} voters would be available, but the quorum is {needed}")
     })
 }
 
-/// Why a member is not back yet, after it was away; none if it is. `voters`: how many members voted before.
+/// Returns the reason why a member does not count as back yet, or `None` if it does. `voters` is the number of voters
+/// before its turn.
 ///
-/// Engines do not tell how far the log of a member's database has come. A member that has missed changes gets them from the leader
-/// before it votes for them, and what a majority had stays safe meanwhile: so it counts that it is a part of the database again.
+/// The engines do not report how far a member's raft log has caught up. Rejoining the database is enough: the member
+/// receives missed entries from the leader before it votes on them, and committed entries stay safe in the meantime.
 pub fn missing(health: &Health, member: &MemberName, voters: usize) -> Option<String> {
     let Some(m) = health.member(&member.0) else { return Some("the cluster does not list it".to_owned()) };
     match m.api {
         Some(Api::Ready) => {}
         Some(Api::Starting) => return Some("its API is not ready yet".to_owned()),
-        _ => return Some("it does not answer".to_owned()),
+        _ => return Some("it is not responding".to_owned()),
     }
     if health.quorum.holds != Some(true) || health.leader.is_none() {
         return Some("the cluster's database has no leader yet".to_owned());
     }
     if !matches!(m.state.as_deref(), Some("online" | "evacuated")) {
-        return Some(format!("the cluster says it is {}", m.state.as_deref().unwrap_or("unknown")));
+        return Some(format!("the cluster reports it as {}", m.state.as_deref().unwrap_or("unknown")));
     }
     if let Some(age_ms) = m.heartbeat_age_ms.filter(|ms| *ms >= OFFLINE_MS) {
         return Some(format!("its last heartbeat was {} s ago", age_ms / 1000));
     }
     let answering = health.quorum.answering;
-    (answering < voters).then(|| format!("{answering} of {voters} voters of the cluster's database answer"))
+    (answering < voters).then(|| format!("only {answering} of {voters} database voters are responding"))
 }
 
 #[cfg(test)]
@@ -306,7 +294,7 @@ mod tests {
                 .map(|m| Problem {
                     level: Level::Critical,
                     member: Some(m.0.into()),
-                    text: "does not answer".into(),
+                    text: "is unreachable".into(),
                 })
                 .collect(),
         }
@@ -362,7 +350,7 @@ mod tests {
             c does not answer
             without b, 1 of 3 voters would answer, and the cluster's database needs 2
             ");
-        assert_eq!(gate(&members, "c"), ["c does not answer"]);
+        assert_eq!(gate(&members, "c"), ["c is unreachable"]);
         let with_spare = [&THREE[..], &[("d", Role::None, Api::Ready)]].concat();
         assert_eq!(gate(&with_spare, "d"), Vec::<String>::new());
         let two = [("a", Role::Leader, Api::Ready), ("b", Role::StandBy, Api::Ready)];
@@ -380,6 +368,6 @@ mod tests {
             missing(&members).unwrap_or_default()
         };
         assert_eq!(with(Role::Voter, Api::Starting), "its API is not ready yet");
-        assert_eq!(with(Role::None, Api::Ready), "2 of 3 voters of the cluster's database answer");
+        assert_eq!(with(Role::None, Api::Ready), "only 2 of 3 database voters are responding");
     }
 }

@@ -1,9 +1,8 @@
-//! Carries an upgrade of the engine out: a match over steps, each noted on disk before it is taken.
+//! Executes an engine upgrade plan, saving its progress to disk before each step.
 //!
-//! Chooses nothing but what becomes of members that do not come back. The others have the new version and wait for
-//! them; their API is blocked, their database is not, and in it is written which version each member has. With the
-//! new version written there for a lost member, the others go on without it. It stays a member, and is one again once
-//! it has that version.
+//! The only decision made here concerns members that never come back. The upgraded members wait for them with a blocked
+//! API, based on the version that the database records for each member. Writing the new version into a lost member's
+//! record lets the others continue. The lost member stays in the cluster and rejoins once it has been upgraded.
 
 use super::{
     World,
@@ -33,112 +32,93 @@ use stead_os::{PathError, chain};
 use stead_placement::snapshot::MemberName;
 use tokio::time::timeout;
 
-/// Pause between two looks at members that are away.
 const LOOK: Duration = Duration::from_millis(500);
-/// Pause between two looks at the first member while its command runs, for minutes perhaps: each runs programs on the others.
+/// Interval for checking the first member while its command runs. That can take minutes, and each check runs commands
+/// on the other members.
 const AHEAD: Duration = Duration::from_secs(2);
-/// How long a member may take to read a row of its database.
+/// Timeout for a database query on one member.
 const ANSWER: Duration = Duration::from_secs(5);
-/// A member that answers with the version of before for so long has not got another one.
+/// A member that keeps reporting the old version for this long has not been upgraded.
 const SAME: Duration = Duration::from_secs(30);
-/// A copy of the database may be so many entries behind the newest. Copies are made at the same time, and members
-/// write a few entries each second; the engines' snapshots are 1024 entries apart.
+/// Maximum number of raft entries that a member's backup may lag behind the newest one. Backups are taken in parallel,
+/// members write a few entries per second, and the engines take a snapshot every 1024 entries.
 const BEHIND: u64 = 1024;
 
-/// Each member's release.
+/// Selects each member's release.
 const RELEASES: &str = "SELECT name, schema, api_extensions FROM nodes";
 
-/// What happens.
+/// Progress of an engine upgrade.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// An upgrade that did not end is gone on with.
+    /// An interrupted upgrade is being resumed.
     Continues,
-    /// A step begins.
     Begins(Step),
-    /// Something failed on some members; the others go on, and all are waited for.
+    /// A step failed on some members. The upgrade continues and waits for all of them.
     Fails(String),
-    /// Something is waited for.
     Waits(String),
-    /// The others go on without these members.
+    /// The cluster continues without these members.
     Leaves(Vec<MemberName>),
 }
 
-/// How an upgrade has ended.
+/// The result of an engine upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// The version before.
+    /// The previous version.
     pub from: String,
-    /// The version now.
+    /// The new version.
     pub to: String,
-    /// Milliseconds for which the API did not answer.
+    /// Total time for which the API was unavailable.
     pub blocked_ms: u64,
-    /// Whether this run saw all of that.
+    /// Whether this run observed the entire outage. A resumed run may not have.
     pub saw_all: bool,
-    /// Members that are still to be upgraded.
+    /// The members that were given up on and still need the upgrade.
     pub left: Vec<MemberName>,
-    /// The backup of before.
+    /// The backup taken before the upgrade.
     pub backup: PathBuf,
 }
 
-/// Why an upgrade stopped. What it had begun is on disk: the same command goes on.
+/// A failed engine upgrade. Its progress is saved, so rerunning the command resumes it.
 #[derive(Debug, thiserror::Error)]
 pub enum VersionError {
-    /// Another upgrade of the cluster has not ended.
-    #[error("an upgrade of this cluster with other options has not ended")]
+    #[error("this cluster has an unfinished upgrade with different options")]
     Other,
-    /// Something speaks against it.
-    #[error("the cluster cannot be upgraded now: {}", .0.join("; "))]
+    #[error("cannot upgrade the cluster now: {}", .0.join("; "))]
     Gate(Vec<String>),
-    /// There is no backup.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// A member's copy of the database is old.
+    /// A member's copy of the database lags too far behind.
     #[error("the database of {member} is {entries} entries behind")]
     Behind {
-        /// The member.
         member: MemberName,
-        /// How many.
         entries: u64,
     },
-    /// A step has failed on members.
     #[error("cannot {step}: {why}")]
     Step {
-        /// The step.
         step: Step,
-        /// Why, with the members' names.
+        /// The errors, each prefixed with its member's name.
         why: String,
     },
-    /// They run what they ran before.
+    /// The upgrade command did not change the version.
     #[error("{member} still runs {version}")]
     Same {
-        /// One of them.
         member: MemberName,
-        /// The version.
         version: String,
     },
-    /// The first member does not start.
-    #[error("{member} has not started with the new version after {after_s} s: {why}")]
+    /// The first member did not start with the new version.
+    #[error("{member} did not start with the new version within {after_s} s: {why}")]
     First {
-        /// The member.
         member: MemberName,
-        /// How long it was waited for.
         after_s: u64,
-        /// What is known.
         why: String,
     },
-    /// Members do not come back.
-    #[error("after {after_s} s the cluster is not well: {why}")]
+    #[error("the cluster did not become healthy within {after_s} s: {why}")]
     Missing {
-        /// How long they were waited for.
         after_s: u64,
-        /// Who is missing, and what is known.
         why: String,
     },
-    /// The progress cannot be read or written.
     #[error(transparent)]
     Progress(#[from] PathError),
-    /// The cluster cannot be asked.
-    #[error("cannot ask the cluster: {0}")]
+    #[error("cannot query the cluster: {0}")]
     Ask(String),
 }
 
@@ -151,54 +131,51 @@ impl Failure for VersionError {
         }
     }
     fn hint(&self) -> Option<String> {
-        let again = "the same command goes on where this one stopped";
+        let again = "rerun the command to resume";
         match self {
-            Self::Other => Some("give the options of then to end it, or --anew to forget it".into()),
+            Self::Other => Some("rerun with the original options to finish it, or pass --restart to start over".into()),
             Self::Gate(_) | Self::Behind { .. } => {
-                Some("no member was touched; `stead fleet health` shows the cluster".into())
+                Some("no member was changed; check the cluster with `stead fleet health`".into())
             }
             Self::Backup(source) => source.hint(),
             Self::Step { .. } => Some(again.into()),
             Self::Same { .. } => {
-                Some("the command has to install the new version and to restart the engine with it".into())
+                Some("the --run command must install the new version and restart the engine".into())
             }
             Self::First { member, .. } => Some(format!(
-                "the others answer, and were not touched: repair {member}, and {again}; with its old version it is a member as before"
+                "the other members are unchanged and still available; repair {member}, then {again}, or \
+                 reinstall its old version to have it rejoin"
             )),
             Self::Missing { .. } => Some(format!(
-                "repair who is missing, and {again}; with --give-up-after 0 the others go on without them"
+                "repair the missing members, then {again}, or pass --give-up-after 0 to continue without them"
             )),
             Self::Progress(_) | Self::Ask(_) => None,
         }
     }
 }
 
-/// How an upgrade is carried out.
+/// The environment in which an upgrade runs.
 #[derive(Clone, Copy)]
 pub struct Way<'a> {
-    /// The cluster and its hosts.
     pub world: &'a dyn World,
-    /// Programs on its members.
     pub shell: &'a dyn Shell,
-    /// The backup's folder, which is new.
+    /// The directory to create for the backup.
     pub folder: &'a Path,
-    /// The file of its progress.
+    /// Path of the progress file.
     pub progress: &'a Path,
-    /// How long members may take to be well again.
+    /// Time allowed for the members to become healthy again.
     pub patience: Duration,
-    /// After this the others go on without members that are not back.
+    /// Time after which the cluster continues without members that have not come back.
     pub give_up_after: Option<Duration>,
-    /// Is called with what happens.
     pub tell: &'a dyn Fn(Event),
 }
 
 impl std::fmt::Debug for Way<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Way").field("progress", &self.progress).finish_non_exhaustive()
+        f.debug_struct("Context").field("progress", &self.progress).finish_non_exhaustive()
     }
 }
 
-/// Observes a cluster.
 async fn observe(way: Way<'_>) -> Result<Observed, VersionError> {
     let asking = |e: stead_incus::Error| VersionError::Ask(chain(&e));
     let health = way.world.health().await.map_err(VersionError::Ask)?;
@@ -214,7 +191,7 @@ async fn observe(way: Way<'_>) -> Result<Observed, VersionError> {
     })
 }
 
-/// Each member's release, from the database, by the first of these members that reads it.
+/// Reads every member's release from the database, through the first of `members` that responds.
 async fn releases(
     shell: &dyn Shell,
     members: &[MemberName],
@@ -232,31 +209,25 @@ async fn releases(
             let found: BTreeMap<_, _> = rows(&stdout).filter_map(of).collect();
             match code {
                 0 if !found.is_empty() => Ok(found),
-                _ => Err(format!("its database does not answer: {}", stderr.trim())),
+                _ => Err(format!("the database query failed: {}", stderr.trim())),
             }
         };
-        // A member that waits for others never answers.
+        // A member that is waiting for the others never responds.
         match timeout(ANSWER, read).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(why)) => last = format!("{member}: {why}"),
-            Err(_) => last = format!("{member}: its database does not answer"),
+            Err(_) => last = format!("{member}: the database query timed out"),
         }
     }
     Err(last)
 }
 
 /// Observes a cluster and plans the upgrade of its engine.
-///
-/// # Errors
-/// It does not answer.
 pub async fn plan(way: Way<'_>, wanted: &Wanted) -> Result<Plan, VersionError> {
     Ok(Plan::new(&observe(way).await?, wanted))
 }
 
-/// Upgrades the engine of a cluster. `anew`: an upgrade that did not end is forgotten.
-///
-/// # Errors
-/// [`VersionError`].
+/// Upgrades a cluster's engine. `restart` discards the progress of an interrupted upgrade.
 pub async fn upgrade(way: Way<'_>, wanted: &Wanted, anew: bool) -> Result<Report, VersionError> {
     let file = ProgressFile::take(way.progress)?;
     let left = file.read()?.filter(|_| !anew);
@@ -295,7 +266,7 @@ pub async fn upgrade(way: Way<'_>, wanted: &Wanted, anew: bool) -> Result<Report
             Step::BackUp { .. } | Step::Stage { .. } => {
                 let taken = taken.await;
                 if taken.is_err() {
-                    // Nothing has changed, so the next run may be another one.
+                    // Nothing has changed yet, so the next run may use different options.
                     file.end()?;
                 }
                 taken?
@@ -323,18 +294,18 @@ pub async fn upgrade(way: Way<'_>, wanted: &Wanted, anew: bool) -> Result<Report
     })
 }
 
-/// What the last step finds out.
+/// The result of the last step.
 #[derive(Debug, Default)]
 struct Ended {
     version: String,
     left: Vec<MemberName>,
 }
 
-/// The command of the first member while it runs; where it failed, and why. Packages wait until the new daemon is ready, which waits
-/// for the other members: these must be upgraded meanwhile.
+/// The first member's command while it is still running. It resolves to the errors. A package's install script waits
+/// for the new daemon, which in turn waits for the other members, so those must be upgraded in the meantime.
 type Lingering<'a> = Option<LocalBoxFuture<'a, Vec<String>>>;
 
-/// Does some work while the first member's command goes on.
+/// Runs `work` while also driving the first member's command.
 async fn beside<T>(way: Way<'_>, lingering: &mut Lingering<'_>, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     if let Some(command) = lingering {
@@ -347,7 +318,8 @@ async fn beside<T>(way: Way<'_>, lingering: &mut Lingering<'_>, work: impl Futur
     work.await
 }
 
-/// Returns when the database has a higher release for one of these members: it has started with the new version.
+/// Waits until the database records a newer release for one of `members`, which shows that it has started with the new
+/// version.
 async fn ahead(way: Way<'_>, members: &[MemberName], progress: &Progress) {
     let others: Vec<MemberName> =
         progress.releases.keys().filter(|m| !members.contains(m)).cloned().collect();
@@ -357,7 +329,7 @@ async fn ahead(way: Way<'_>, members: &[MemberName], progress: &Progress) {
     }
 }
 
-/// Takes a step. A command that it leaves running is put into `lingering`.
+/// Runs one step. If it leaves a command running, stores that command in `background`.
 async fn take<'a>(
     way: Way<'a>,
     step: &Step,
@@ -398,7 +370,7 @@ async fn take<'a>(
                 }
             };
             let why = failed.join("; ");
-            // Members with the new version may wait already: then it has to go on.
+            // After a partial failure, keep going: the upgraded members may already be waiting for the rest.
             match failed.len() {
                 0 => {}
                 n if n >= members.len() && way.give_up_after.is_none() => {
@@ -413,7 +385,7 @@ async fn take<'a>(
     Ok(Ended::default())
 }
 
-/// Refuses when a member's copy of the database is old: it could not stand in for another one.
+/// Fails if a member's database lags so far behind that its backup could not replace another member's.
 fn in_step(manifest: &Manifest) -> Result<(), VersionError> {
     let ends = || manifest.members.iter().filter_map(|(member, kept)| Some((member, kept.position?.entry)));
     let newest = ends().map(|(_, entry)| entry).max().unwrap_or(0);
@@ -425,7 +397,7 @@ fn in_step(manifest: &Manifest) -> Result<(), VersionError> {
     }
 }
 
-/// Runs a command line on members, at the same time; where it failed, and why.
+/// Runs a shell command on all `members` in parallel and returns the errors.
 async fn on_all(shell: &dyn Shell, members: &[MemberName], line: &str) -> Vec<String> {
     let ran = members.iter().map(|member| async move {
         let line = line.replace(MEMBER, &member.0);
@@ -434,8 +406,8 @@ async fn on_all(shell: &dyn Shell, members: &[MemberName], line: &str) -> Vec<St
     join_all(ran).await.into_iter().flatten().collect()
 }
 
-/// Waits until the first member runs the new version: it answers with another one, or waits for the others with a
-/// higher release.
+/// Waits until the first member runs the new version. It then either reports that version, or waits for the others with
+/// a newer release in the database.
 async fn first(way: Way<'_>, member: &MemberName, progress: &Progress) -> Result<(), VersionError> {
     let others: Vec<MemberName> = progress.releases.keys().filter(|m| *m != member).cloned().collect();
     let began = Instant::now();
@@ -466,7 +438,7 @@ async fn version_of(world: &dyn World, member: &MemberName) -> Result<String, St
     Ok(server.environment.server_version)
 }
 
-/// Waits until all members are well with the new version, and lets the others go on without those that are given up.
+/// Waits until all members are healthy on the new version, giving up on missing members if that is allowed.
 async fn all(way: Way<'_>, members: &[MemberName], progress: &Progress) -> Result<Ended, VersionError> {
     let began = Instant::now();
     let (mut told, mut left) = (String::new(), Vec::new());
@@ -477,7 +449,7 @@ async fn all(way: Way<'_>, members: &[MemberName], progress: &Progress) -> Resul
                 let member = members.first().cloned().unwrap_or_else(|| MemberName(String::new()));
                 return Err(VersionError::Same { member, version });
             }
-            Ok(version) => format!("they answer with {version}"),
+            Ok(version) => format!("the members still report {version}"),
             Err(why) => why,
         };
         if left.is_empty() && way.give_up_after.is_some_and(|limit| began.elapsed() >= limit) {
@@ -494,7 +466,7 @@ async fn all(way: Way<'_>, members: &[MemberName], progress: &Progress) -> Resul
     }
 }
 
-/// The version with which all members but those left answer, or what is missing.
+/// Returns the version that all members except `abandoned` report, or the reason why they are not ready.
 async fn well(world: &dyn World, members: &[MemberName], left: &[MemberName]) -> Result<String, String> {
     let client: Client = world.connect().await?;
     let listed = client.members().await.map_err(|e| chain(&e))?;
@@ -510,14 +482,17 @@ async fn well(world: &dyn World, members: &[MemberName], left: &[MemberName]) ->
         let its = server.environment.server_version;
         let first = version.get_or_insert_with(|| its.clone());
         if *first != its {
-            return Err(format!("{member} runs {its}, and others {first}"));
+            return Err(format!("{member} runs {its}, but other members run {first}"));
         }
     }
-    version.ok_or_else(|| "no member is left".to_owned())
+    version.ok_or_else(|| "no member remains".to_owned())
 }
 
-/// Has the database say that members whose hosts do not answer have the new version, so that nobody waits for them; they. The engine
-/// itself reads that from a file when it starts: while its members wait, it takes no other changes.
+/// Records the new version for members whose hosts are unreachable, so that the others stop waiting. Returns those
+/// members.
+///
+/// The update goes into a patch file that the engine applies at startup, because it accepts no other changes while
+/// members are waiting.
 async fn let_go(way: Way<'_>, members: &[MemberName]) -> Result<Vec<MemberName>, VersionError> {
     let found = daemons(way.shell, members).await;
     let lost: Vec<MemberName> = found.iter().filter(|(_, d)| d.is_err()).map(|(m, _)| m.clone()).collect();

@@ -1,6 +1,4 @@
-//! For how long a cluster's API did not answer: from the last answer before to the first one after.
-//!
-//! Owns the questions and the sum.
+//! Measures how long a cluster's API is unavailable, from the last response before an outage to the first one after it.
 
 use super::World;
 use jiff::Timestamp;
@@ -8,12 +6,11 @@ use std::{cell::RefCell, convert::Infallible, time::Duration};
 use stead_incus::Client;
 use tokio::time::{sleep, timeout};
 
-/// Pause between two questions.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long an answer may take. One that takes longer on a busy host counts as none, until the next.
+/// A slower response, even from a host that is merely busy, counts as an outage until the next successful request.
 const ANSWER: Duration = Duration::from_secs(5);
 
-/// The times without an answer.
+/// The outage time accumulated so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Seen {
     answered_at: Timestamp,
@@ -32,19 +29,19 @@ impl Seen {
     }
 }
 
-/// A cluster that is asked all the time.
+/// Polls a cluster and adds up the time in which it does not respond.
 #[derive(Debug)]
 pub struct Outage(RefCell<Seen>);
 
 impl Default for Outage {
-    /// Of a cluster that answers now.
+    /// Assumes that the cluster is available now.
     fn default() -> Self {
         Self(RefCell::new(Seen { answered_at: Timestamp::now(), is_silent: false, silent_ms: 0 }))
     }
 }
 
 impl Outage {
-    /// Asks while something else is done.
+    /// Polls the cluster while `work` runs.
     pub async fn during<T>(&self, world: &dyn World, work: impl Future<Output = T>) -> T {
         tokio::select! {
             done = work => done,
@@ -60,7 +57,7 @@ impl Outage {
         }
     }
 
-    /// Waits for an answer if the last question had none; the milliseconds without an answer.
+    /// Waits for an ongoing outage to end and returns the total outage in milliseconds.
     pub async fn ended(&self, world: &dyn World) -> u64 {
         while self.0.borrow().is_silent {
             self.ask(world, None).await;
@@ -68,7 +65,7 @@ impl Outage {
         self.0.borrow().silent_ms
     }
 
-    /// Asks for what is in the database; the client, if it got an answer.
+    /// Sends one request that needs the database. Returns the client for reuse if the request succeeded.
     async fn ask(&self, world: &dyn World, client: Option<Client>) -> Option<Client> {
         let asked = timeout(ANSWER, async {
             let client = match client {

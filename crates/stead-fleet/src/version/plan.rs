@@ -1,4 +1,4 @@
-//! The plan of an upgrade of the engine, and what speaks against it. Pure.
+//! Plans an engine upgrade and lists the problems that block it. This module does no I/O.
 
 use crate::{
     health::{Api, Health, Level, MemberHealth, Problem, Role},
@@ -10,30 +10,27 @@ use std::{cmp::Ordering, collections::BTreeMap, fmt};
 use stead_incus::types::Instance;
 use stead_placement::snapshot::MemberName;
 
-/// What is to be done to the members. In command lines `{member}` stands for the member's name.
+/// The options of an engine upgrade. In commands, `{member}` is replaced by the member's name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Wanted {
-    /// A command line that makes the new version ready on a member, without its running yet.
+    /// A shell command that prepares the new version on a member without activating it.
     pub stage: Option<String>,
-    /// How a member gets the new version.
     pub way: How,
-    /// The new version, if it is known before.
+    /// The new version, if it is known in advance.
     pub version: Option<String>,
 }
 
-/// How a member gets another version.
+/// How a member gets the new version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "by", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum How {
-    /// By a command line for the shell of its host.
+    /// Run a shell command on the member's host.
     Command {
-        /// The line.
         line: String,
     },
-    /// By booting another image of Stead's.
+    /// Boot another Stead image.
     Image {
-        /// Its name.
         name: String,
     },
 }
@@ -47,47 +44,38 @@ impl fmt::Display for How {
     }
 }
 
-/// A member's version as the cluster's database has it. Members with a lower one are waited for.
+/// A member's version as recorded in the database. Upgraded members wait for those with a lower release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Release {
-    /// Of the database's schema.
+    /// The database schema version.
     pub schema: u64,
     /// The number of API extensions.
     pub extensions: u64,
 }
 
-/// One step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Step {
-    /// Backs all members up.
     BackUp {
-        /// They.
         members: Vec<MemberName>,
     },
-    /// Makes the new version ready on members.
+    /// Prepare the new version on the members.
     Stage {
-        /// They.
         members: Vec<MemberName>,
-        /// A command line.
         line: String,
     },
-    /// Gives members the new version, all at the same time.
+    /// Activate the new version on the members in parallel.
     Switch {
-        /// They.
         members: Vec<MemberName>,
-        /// How.
         how: How,
     },
-    /// Waits until a member runs the new version, or waits with it for the others.
+    /// Wait until a member has started with the new version, even if it is still waiting for the others.
     Prove {
-        /// The member.
         member: MemberName,
     },
-    /// Waits until all members are well.
+    /// Wait until all members are healthy.
     Await {
-        /// They.
         members: Vec<MemberName>,
     },
 }
@@ -98,47 +86,42 @@ impl fmt::Display for Step {
             Self::BackUp { members } => write!(f, "back up {} on this host", list(members)),
             Self::Stage { members, line } => write!(f, "{}: run `{line}`", list(members)),
             Self::Switch { members, how } if members.len() > 1 => {
-                write!(f, "{}: {how}, all at the same time", list(members))
+                write!(f, "{}: {how}, in parallel", list(members))
             }
             Self::Switch { members, how } => write!(f, "{}: {how}", list(members)),
             Self::Prove { member } => write!(f, "{member}: wait until the new version has started"),
-            Self::Await { members } => write!(f, "{}: wait until all are well", list(members)),
+            Self::Await { members } => write!(f, "{}: wait until all are healthy", list(members)),
         }
     }
 }
 
-/// Names in a sentence.
+/// Joins member names with commas.
 pub fn list(members: &[MemberName]) -> String {
     members.iter().map(|m| m.0.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-/// What is known of a cluster before.
+/// The state of a cluster before an engine upgrade.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Observed {
-    /// Its health.
     pub health: Health,
-    /// The version of the member that answers.
+    /// The version of the member that handled the request.
     pub version: String,
-    /// Each member's release.
     pub releases: BTreeMap<MemberName, Release>,
-    /// All instances.
     pub instances: Vec<Instance>,
-    /// The member through which this host asks the cluster.
+    /// The member that this host sends its requests to.
     pub through: MemberName,
 }
 
-/// The plan of an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Plan {
-    /// The present version.
+    /// The current version.
     pub from: String,
     /// The new one, if it is known.
     pub to: Option<String>,
-    /// One after the other.
     pub steps: Vec<Step>,
-    /// How many instances stop with their members, and start with them again.
+    /// Number of instances that restart together with their members.
     pub stops: usize,
-    /// What is in the way.
+    /// Problems that block the upgrade.
     pub obstacles: Vec<String>,
 }
 
@@ -149,28 +132,29 @@ impl fmt::Display for Plan {
         for (n, step) in self.steps.iter().enumerate() {
             writeln!(f, "{}. {step}", n + 1)?;
         }
-        writeln!(f, "the API is blocked from the last switch on, until all members have the new version")?;
+        writeln!(f, "the API is unavailable from the last switch until all members have the new version")?;
         match (self.stops, self.boots()) {
-            (_, false) => writeln!(f, "instances go on running, unless the command stops them")?,
+            (_, false) => writeln!(f, "instances keep running unless the command stops them")?,
             (0, true) => {}
-            (1, true) => writeln!(f, "1 instance stops with its member, and starts with it again")?,
+            (1, true) => writeln!(f, "1 instance restarts with its member")?,
             (stops, true) => {
-                writeln!(f, "{stops} instances stop with their members, and start with them again")?
+                writeln!(f, "{stops} instances restart with their members")?
             }
         }
-        self.obstacles.iter().try_for_each(|obstacle| writeln!(f, "but {obstacle}"))
+        self.obstacles.iter().try_for_each(|obstacle| writeln!(f, "blocked: {obstacle}"))
     }
 }
 
 impl Plan {
-    /// Plans an upgrade. Members that have a newer version than others already wait for them, and are left as they are.
+    /// Plans an engine upgrade. Members that already have a newer version are waiting for the rest and are not upgraded
+    /// again.
     pub fn new(observed: &Observed, wanted: &Wanted) -> Self {
         let mut all: Vec<&MemberHealth> = observed.health.members.iter().collect();
         let runs_on = |member: &str| {
             observed.instances.iter().filter(|i| i.location == member && i.status == "Running").count()
         };
-        // Who goes first should be missed least: its instances wait for the others, and a leader's absence costs an
-        // election.
+        // Start with the member whose absence costs least: its instances stay down until the others are upgraded, and
+        // losing the leader triggers an election.
         all.sort_by_key(|m| {
             (m.role == Some(Role::Leader), m.name == observed.through.0, runs_on(&m.name), m.name.clone())
         });
@@ -206,7 +190,7 @@ impl Plan {
         plan
     }
 
-    /// Whether members are rebooted.
+    /// Returns whether the plan reboots members.
     fn boots(&self) -> bool {
         self.steps.iter().any(|step| matches!(step, Step::Switch { how: How::Image { .. }, .. }))
     }
@@ -221,11 +205,11 @@ fn obstacles(observed: &Observed, plan: &Plan, ahead: &[MemberName]) -> Vec<Stri
     for m in health.members.iter().filter(|m| !waits(&m.name) && m.api != Some(Api::Ready)) {
         let said = |p: &&Problem| p.member.as_ref() == Some(&m.name) && p.level > Level::Warning;
         if !health.problems.iter().any(|p| said(&p)) {
-            found.push(format!("{} is not ready, and all members need the new version", m.name));
+            found.push(format!("{} is not ready, but every member needs the new version", m.name));
         }
     }
     if let Some(to) = plan.to.as_ref().filter(|to| order(to, &plan.from) != Ordering::Greater) {
-        found.push(format!("the image has {to}, which is not newer than {}", plan.from));
+        found.push(format!("the image has version {to}, which is not newer than {}", plan.from));
     }
     for step in &plan.steps {
         if let Step::Stage { members, line } | Step::Switch { members, how: How::Command { line } } = step {
@@ -234,7 +218,7 @@ fn obstacles(observed: &Observed, plan: &Plan, ahead: &[MemberName]) -> Vec<Stri
     }
     if plan.boots() {
         let deleted = observed.instances.iter().filter(|i| i.ephemeral && i.status == "Running");
-        found.extend(deleted.map(|i| format!("{} is ephemeral: its stop would delete it", i.name)));
+        found.extend(deleted.map(|i| format!("{} is ephemeral, so stopping it would delete it", i.name)));
     }
     found
 }
@@ -304,7 +288,7 @@ mod tests {
             text.contains("2. a, b, c, d: run `apt-get -y --download-only install incus`\n3. d: run"),
             "{text}"
         );
-        assert!(text.contains("5. a, b, c: run `apt-get -y install incus`, all at the same time"), "{text}");
+        assert!(text.contains("5. a, b, c: run `apt-get -y install incus`, in parallel"), "{text}");
         let by_image = Wanted {
             stage: None,
             way: How::Image { name: "incus7-node".into() },
@@ -315,10 +299,10 @@ mod tests {
             text.starts_with("from 6.0.4 to 7.0.1\n1. back up a, b, c, d on this host\n2. d: boot image"),
             "{text}"
         );
-        assert!(text.ends_with("2 instances stop with their members, and start with them again\n"), "{text}");
+        assert!(text.ends_with("2 instances restart with their members\n"), "{text}");
     }
 
-    /// As after an upgrade of one host that brought another version of the engine along.
+    /// This happens when a host upgrade also pulls in a new engine version.
     #[test]
     fn who_waits_already_is_not_upgraded_again() {
         let mut observed = observed();
@@ -342,9 +326,9 @@ mod tests {
         assert_eq!(
             Plan::new(&observed, &back).obstacles,
             [
-                "d is not ready, and all members need the new version",
-                "the image has 5.21, which is not newer than 6.0.4",
-                "web is ephemeral: its stop would delete it",
+                "d is not ready, but every member needs the new version",
+                "the image has version 5.21, which is not newer than 6.0.4",
+                "web is ephemeral, so stopping it would delete it",
             ]
         );
     }

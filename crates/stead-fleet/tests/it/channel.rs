@@ -1,4 +1,4 @@
-//! Channels and rebuilds that are killed at any moment, and images that go from one cluster to another.
+//! Tests of channels: interrupted `set` and `rebuild` commands, and copying images between clusters.
 
 use jiff::Timestamp;
 use std::{cell::Cell, path::Path, time::Duration};
@@ -22,7 +22,7 @@ fn stable() -> ChannelName {
     "tiny/stable".parse().unwrap()
 }
 
-/// An image that is only these bytes.
+/// Uploads an image that consists only of `content`.
 async fn image(client: &Client, folder: &Path, content: &str) -> String {
     let file = folder.join(content);
     std::fs::write(&file, content).unwrap();
@@ -66,10 +66,11 @@ async fn an_image_goes_to_a_cluster_that_lacks_it() {
     assert_eq!(here.images(PROJECT).await.unwrap().len(), 1);
     let missing = channels.copy(&from, "y/stable", dir.path()).await.unwrap_err();
     assert!(matches!(missing, ChannelError::NoImage { .. }), "{missing}");
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "a file of the copy is left");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "the copy left a temporary file behind");
 }
 
-/// Two that run and one that does not, all of an old image; the third does not say that it may be rebuilt.
+/// Creates three instances of an old image and moves the channel to a new one. `b` is stopped, and `c` has not opted in
+/// to rebuilds.
 async fn outdated(client: &Client, folder: &Path) -> String {
     let channels = Channels::of(client, PROJECT).await.unwrap();
     let old = image(client, folder, "old").await;
@@ -131,20 +132,20 @@ async fn an_instance_that_does_not_run_goes_back_and_its_copy_stays() {
     fake.inject(Fault::Fail { operation: "Starting instance".into(), message: "no init".into() }, 1);
     let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
     let error = channels.rebuild(&plan, PACE, stop, &|_| {}).await.unwrap_err().to_string();
-    assert!(error.starts_with("a did not run from the new image: ") && error.contains("no init"), "{error}");
-    assert!(error.ends_with("again, and a-before is as it was before"), "{error}");
+    assert!(error.starts_with("a failed to run on the new image: ") && error.contains("no init"), "{error}");
+    assert!(error.ends_with("again; its original state is preserved in a-before"), "{error}");
     let a = client.instance(PROJECT, "a").await.unwrap().value;
     assert_eq!(a.status, "Running");
     let status = channels.status().await.unwrap();
     assert!(status.followers.iter().all(|f| f.lag == Lag::Behind(1)), "{status:?}");
-    // The copy may be all that is left of something: it is not overwritten.
+    // The copy may hold the only remaining data, so it must not be overwritten.
     let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
-    assert!(plan.staying[0].1.contains("a-before already"), "{plan:?}");
+    assert!(plan.staying[0].1.contains("needs the name a-before"), "{plan:?}");
 }
 
 #[tokio::test]
 async fn an_instance_that_cannot_be_copied_or_rebuilt_runs_again() {
-    // The probe, the copy, and the rebuild itself.
+    // Fail the probe, the copy and the rebuild in turn.
     for operation in ["a-probe", "a-before", "Rebuilding instance"] {
         let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
         let client = fake.client();
@@ -184,15 +185,15 @@ async fn no_rebuild_begins_without_a_way_back_nor_is_continued_by_another_channe
     let b = client.instance(PROJECT, "b").await.unwrap().value;
     client.delete_image(PROJECT, &b.config["volatile.base_image"]).await.unwrap();
     let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
-    // That of `a` has begun, and `b` is not started.
+    // The rebuild of `a` is already in progress, and `b` is stopped.
     assert_eq!(plan.instances.len(), 2, "{plan:?}");
     client.set_instance_state(PROJECT, "b", StateAction::Start, SOON).await.unwrap();
     let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
-    assert!(plan.staying.iter().any(|(id, why)| id.name == "b" && why.contains("no way back")), "{plan:?}");
+    assert!(plan.staying.iter().any(|(id, why)| id.name == "b" && why.contains("could not be rolled back")), "{plan:?}");
 }
 
-/// Each run fails to rebuild and is killed after a different number of steps. The next run must find the way back, also
-/// when the channel has been rolled back in between.
+/// Each run fails to rebuild and is killed after a different number of steps. The next run must restore the instance,
+/// even if the channel has been rolled back in between.
 #[tokio::test]
 async fn a_failed_rebuild_is_undone_after_a_kill_at_any_point() {
     let dir = tempfile::tempdir().unwrap();

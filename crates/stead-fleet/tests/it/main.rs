@@ -1,4 +1,4 @@
-//! Fleet work against an engine in memory.
+//! Tests of fleet operations against the in-memory fake engine.
 
 mod channel;
 mod rebalance;

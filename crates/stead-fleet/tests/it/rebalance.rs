@@ -1,4 +1,4 @@
-//! Rebalancing a fake cluster, with what can go wrong on the way.
+//! Tests of rebalancing on a fake cluster, including crashes, outages and maintenance windows.
 
 use jiff::Zoned;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
@@ -23,10 +23,10 @@ use stead_testkit::wait::eventually_async;
 use tokio::sync::watch;
 
 pub const CLUSTER: &str = "f00";
-/// Running ones, and one more that is stopped.
+/// Number of running instances. The cluster also has one stopped instance.
 const RUNNING: usize = 9;
 
-/// Three members, and every instance on the first.
+/// Starts a three-member cluster with all instances on the first member.
 fn piled() -> Fake {
     let fake = Fake::cluster(Dialect::Incus, 3).start();
     for n in 0..=RUNNING {
@@ -47,7 +47,7 @@ pub async fn planned(client: &Client) -> Plan {
     plan
 }
 
-/// As the command does it: an earlier run's moves are brought to an end, then the plan of the day is carried out.
+/// Mirrors the command: finishes interrupted moves, then executes a fresh plan.
 async fn rebalance(client: &Client, dir: &Path, limits: Limits, tell: impl Fn(Event)) -> [Summary; 2] {
     let (journal, past) = Journal::open(dir, CLUSTER).unwrap();
     let (_keep, stop) = watch::channel(false);
@@ -58,7 +58,7 @@ async fn rebalance(client: &Client, dir: &Path, limits: Limits, tell: impl Fn(Ev
 
 fn assert_whole(fake: &Fake) {
     for n in 0..=RUNNING {
-        let (_, status) = fake.whereabouts("default", &format!("c{n}")).expect("no instance is lost");
+        let (_, status) = fake.whereabouts("default", &format!("c{n}")).expect("the instance must still exist");
         assert_eq!(status, if n < RUNNING { "Running" } else { "Stopped" }, "c{n}");
     }
 }
@@ -103,7 +103,7 @@ async fn moves_that_run_are_ended_when_the_journal_is_full() {
     let path = dir.path().join(format!("{CLUSTER}.journal"));
     symlink(format!("/proc/self/fd/{}", file.as_raw_fd()), path).unwrap();
     let (journal, past) = Journal::open(dir.path(), CLUSTER).unwrap();
-    // One is still stopped when the others have ended.
+    // Keep one instance stopped until the other moves have finished.
     fake.inject(Fault::Delay { operation: "Stopping".into(), by: Duration::from_millis(500) }, 1);
     let fill = |event| {
         if let Event::Ended { .. } = event {
@@ -116,7 +116,7 @@ async fn moves_that_run_are_ended_when_the_journal_is_full() {
     let error = run.run(CLUSTER, &planned(&client).await, Opening::Always).await.unwrap_err();
     assert!(error.to_string().contains("cannot write"), "{error}");
     assert_whole(&fake);
-    assert_eq!(client.instances().await.unwrap().len(), RUNNING + 1, "a copy is left");
+    assert_eq!(client.instances().await.unwrap().len(), RUNNING + 1, "a temporary copy was left behind");
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn a_move_that_fails_leaves_its_instance_running_and_the_others_go_on() {
     let (fake, dir) = (piled(), tempfile::tempdir().unwrap());
     let client = fake.client();
     let first = planned(&client).await.moves[0].clone();
-    // Neither a copy nor the instance itself gets there.
+    // Fail both the copy and the fallback move.
     for operation in ["Creating", "Migrating"] {
         fake.inject(Fault::Fail { operation: operation.into(), message: "no space left".into() }, 1);
     }
@@ -157,11 +157,11 @@ async fn killed_at_fifty_moments_it_is_finished_by_the_next_run() {
     for moment in 0..50u64 {
         let (fake, dir) = (piled(), tempfile::tempdir().unwrap());
         let client = fake.client();
-        // Long enough for a kill to hit the middle of things.
+        // Slow down operations so that a kill can land in the middle of one.
         fake.inject(Fault::Delay { operation: "instance".into(), by: Duration::from_millis(4) }, 1000);
         let limits = Limits { at_once: 1 + (moment % 3) as usize, ..Limits::default() };
         let run = rebalance(&client, dir.path(), limits, |_| {});
-        // A future that is dropped does no more than a process that is killed; the server goes on with what it began.
+        // Dropping the future is like killing the process: the server finishes the operations that it has started.
         let _ = tokio::time::timeout(Duration::from_millis(moment * 3), run).await;
         rebalance(&client, dir.path(), Limits::default(), |_| {}).await;
         assert_whole(&fake);
@@ -173,7 +173,7 @@ async fn killed_at_fifty_moments_it_is_finished_by_the_next_run() {
 async fn a_server_that_restarts_in_the_middle_is_waited_for() {
     let (fake, dir) = (piled(), tempfile::tempdir().unwrap());
     let client = fake.client();
-    // The first copy ends only with the server.
+    // The first copy hangs until the server restarts.
     fake.inject(Fault::Delay { operation: "Creating".into(), by: Duration::from_secs(3600) }, 1);
     let away = RefCell::new(0);
     let restart = async {
@@ -182,7 +182,7 @@ async fn a_server_that_restarts_in_the_middle_is_waited_for() {
                 fake.requests().into_iter().skip_while(|line| !line.starts_with("POST /1.0/instances?"));
             since.any(|line| line.starts_with("GET /1.0/operations/"))
         };
-        eventually_async("a copy is waited for", copies).await;
+        eventually_async("the run waits for a copy", copies).await;
         fake.halt();
         tokio::time::sleep(Duration::from_millis(300)).await;
         fake.resume();
@@ -193,13 +193,13 @@ async fn a_server_that_restarts_in_the_middle_is_waited_for() {
         }
     };
     let (summaries, ()) = tokio::join!(rebalance(&client, dir.path(), Limits::default(), tell), restart);
-    assert!(*away.borrow() > 0, "the server was never away");
+    assert!(*away.borrow() > 0, "no outage was reported");
     assert!(summaries[1].moves.iter().all(|(_, o)| matches!(o, Outcome::Moved { .. })), "{summaries:?}");
     assert_whole(&fake);
     assert_eq!(planned(&client).await.moves, []);
 }
 
-/// After a restart of its daemon a member may answer long before the cluster takes it for online again.
+/// After a daemon restart, a member may respond long before the cluster lists it as online again.
 #[tokio::test]
 async fn a_member_that_is_offline_for_a_while_is_waited_for_and_nothing_is_stopped_meanwhile() {
     let (fake, dir) = (piled(), tempfile::tempdir().unwrap());
@@ -233,7 +233,7 @@ async fn a_member_that_is_offline_for_a_while_is_waited_for_and_nothing_is_stopp
     assert!(summary.moves.iter().all(|(_, o)| matches!(o, Outcome::Moved { .. })), "{summary:?}");
     assert_whole(&fake);
 
-    // And when it is known only as the move is asked for.
+    // The member may also turn out to be offline only when the move is requested.
     let (fake, dir) = (piled(), tempfile::tempdir().unwrap());
     let client = fake.client();
     let message = "Target cluster member is offline".to_owned();
@@ -271,26 +271,26 @@ async fn when_its_time_is_over_it_begins_nothing() {
     let (_keep, stop) = watch::channel(false);
     let events = RefCell::new(0);
     let tell = |_| *events.borrow_mut() += 1;
-    // An hour passes when the first move begins.
+    // The clock jumps forward by an hour when the first move starts.
     let began = Zoned::now();
     let clock = || &began + Duration::from_secs(if *events.borrow() > 0 { 3600 } else { 0 });
     let run = Executor::new(&client, journal, &Past::default(), Limits::default(), &clock, stop, tell);
     let summary = run.run(CLUSTER, &plan, Opening::Until(began.timestamp())).await.unwrap();
     assert_eq!(summary.count(|o| *o == Outcome::Left), plan.moves.len());
-    assert_eq!(*events.borrow(), 0, "something was begun");
+    assert_eq!(*events.borrow(), 0, "a move was started");
     assert_eq!(planned(&client).await, plan);
     let summary = run.run(CLUSTER, &plan, Opening::NotNow).await.unwrap();
     assert_eq!(summary.count(|o| *o == Outcome::Left), plan.moves.len());
 
-    // What has begun when it is over is ended.
+    // A move that is running when the window closes is finished.
     let soon = Opening::Until(began.timestamp() + Duration::from_secs(60));
     let summary = run.run(CLUSTER, &plan, soon).await.unwrap();
     assert_eq!(summary.count(|o| matches!(o, Outcome::Moved { .. })), 1, "{summary:?}");
     assert_whole(&fake);
 }
 
-/// The whole, within windows, by a clock that stands still until something happens: what happened, in words, and how the
-/// moves ended. `turns`: when this happens (once each), the clock is set to that time of day.
+/// Runs a full rebalance with maintenance windows on a frozen clock, and returns the event names and the outcomes. Each
+/// entry of `turns` sets the clock to a time of day the first time its event occurs.
 async fn within(
     fake: &Fake,
     windows: &[&str],
@@ -347,7 +347,7 @@ async fn outside_of_its_windows_it_waits_or_ends() {
     assert_eq!(told, ["ends, opens at 12:00:00"]);
     assert_eq!((summary.moves.len(), left(&summary)), (all, all));
 
-    // It waits until it is asked to stop.
+    // The run waits until it is interrupted.
     let ask = async {
         tokio::time::sleep(Duration::from_millis(50)).await;
         ask.send_replace(true);
@@ -357,7 +357,7 @@ async fn outside_of_its_windows_it_waits_or_ends() {
     assert_eq!(told, ["waits until 12:00:00"]);
     assert_eq!((summary.moves.len(), left(&summary)), (all, all));
 
-    // It waits until the window opens.
+    // The run waits until the window opens.
     let (_ask, stop) = watch::channel(false);
     let opens = [("waits until 12:00:00", "12:00:00")];
     let (told, summary) = within(&fake, &noon, Outside::Wait, "11:59:59.95", &opens, stop).await;

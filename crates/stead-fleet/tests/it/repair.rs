@@ -1,4 +1,5 @@
-//! What is removed as a left-over is one: the right machine, the right pool, and nothing that arrives meanwhile.
+//! Tests that `repair` deletes only real leftovers: on the right host, in an unshared pool, and not while the instance
+//! is arriving.
 
 use futures_util::future::BoxFuture;
 use std::{
@@ -16,18 +17,18 @@ use stead_testkit::fake::{Fake, Usage, Volume, VolumeKind};
 
 const PATH: &str = "/var/lib/incus/storage-pools/default/containers/c0";
 
-/// Members with files in memory.
+/// A fake shell with an in-memory filesystem for each member.
 #[derive(Default)]
 struct Members {
-    /// Which server answers where, if it is not the one of that name.
+    /// Members whose shell reaches a different server, and that server's name.
     answers: BTreeMap<&'static str, &'static str>,
-    /// Whether all have the same files.
+    /// Whether all members share one filesystem.
     shared: bool,
     files: Mutex<BTreeSet<String>>,
     ran: Mutex<Vec<String>>,
-    /// How often the database is still locked.
+    /// Number of remaining queries that fail with a locked database.
     locked: Mutex<u32>,
-    /// Is called when the volume has been renamed.
+    /// Called after the volume has been renamed.
     renamed: Option<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -95,7 +96,7 @@ impl Shell for Members {
     }
 }
 
-/// An instance on node1 with a left-over volume on node2.
+/// Starts a cluster with an instance on node1 and its leftover volume on node2.
 fn torn(driver: &str) -> Fake {
     let fake = Fake::cluster(Dialect::Incus, 2).pool_driver(driver).start();
     let new = NewInstance { name: "c0".into(), ..NewInstance::default() };

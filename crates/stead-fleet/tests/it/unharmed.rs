@@ -1,5 +1,5 @@
-//! No instance is harmed: what would be destroyed is not moved, what does not start is undone, and what could not be undone
-//! is not forgotten.
+//! Tests that moves never harm an instance: destructive moves are refused, failed moves are undone, and pending
+//! restarts are never forgotten.
 
 mod evacuation;
 
@@ -38,7 +38,7 @@ use stead_placement::{
 use stead_testkit::fake::{Fake, Fault, Usage, Volume, VolumeKind};
 use tokio::sync::watch;
 
-/// Three members, and so many running instances of 1 GiB on the first.
+/// Starts a three-member cluster with `instances` running instances of 1 GiB on the first member.
 pub fn piled(instances: usize, change: impl Fn(usize, &mut NewInstance)) -> Fake {
     let fake = Fake::cluster(Dialect::Incus, 3).start();
     for n in 0..instances {
@@ -54,14 +54,14 @@ pub fn piled(instances: usize, change: impl Fn(usize, &mut NewInstance)) -> Fake
 }
 
 pub fn at(fake: &Fake, name: &str) -> (String, String) {
-    fake.whereabouts("default", name).expect("it is not lost")
+    fake.whereabouts("default", name).expect("the instance must still exist")
 }
 
 pub fn drain(member: &str) -> Policy {
     Policy { drain: [MemberName(member.to_owned())].into(), ..Policy::default() }
 }
 
-/// As the command does it, without windows. What happens is told in words.
+/// Runs a full rebalance without windows, and returns its result and events.
 pub async fn rebalance(
     client: &Client,
     policy: &Policy,
@@ -101,7 +101,7 @@ async fn ephemeral_instances_are_not_destroyed() {
     }
     assert!((3..6).all(|n| at(&fake, &format!("c{n}")).0 != "node1"));
 
-    // It may have become so since the plan was made.
+    // An instance may become ephemeral after the plan was made.
     let (fake, dir) = (piled(3, |_, _| {}), tempfile::tempdir().unwrap());
     let client = fake.client();
     let plan = planned(&client).await;
@@ -121,7 +121,7 @@ async fn ephemeral_instances_are_not_destroyed() {
     }
     assert!(
         !fake.requests().iter().any(|r| r.contains("/state") && r.starts_with("PUT")),
-        "something was stopped"
+        "an instance was stopped"
     );
 }
 
@@ -151,9 +151,9 @@ async fn nothing_is_stopped_for_a_target_that_lacks_what_it_needs() {
     assert!(said[1].contains("node2, node3: has no interface br7"), "{said:?}");
     assert!(
         !fake.requests().iter().any(|r| r.contains("/state") && r.starts_with("PUT")),
-        "something was stopped"
+        "an instance was stopped"
     );
-    // A volume of the same name holds other data, unless the owner says that the volumes are equivalent.
+    // A volume with the same name holds different data, unless the user declares the device portable.
     fake.put_volume(volume("node3"));
     rebalanced(&fake, &drain("node1"), dir.path()).await;
     assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
@@ -185,14 +185,14 @@ async fn what_ran_and_cannot_be_started_is_owed_by_every_later_run() {
     fake.inject(broken(), 2);
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
     assert!(
-        matches!(&summary.moves[..], [(_, Outcome::Stranded(why))] if why.contains("moved back to node1; it does not start")),
+        matches!(&summary.moves[..], [(_, Outcome::Stranded(why))] if why.contains("moved back to node1; it failed to start")),
         "{summary:?}"
     );
     assert_eq!(summary.owed.len(), 1);
     assert_eq!(at(&fake, "c0"), ("node1".into(), "Stopped".into()));
     assert_eq!(Journal::peek(dir.path(), "").unwrap().owed[0].power, Power::Running);
 
-    // Nothing is to be moved, but the run is not done.
+    // There is nothing to move, but the restart is still pending.
     fake.inject(broken(), 1);
     let (summary, told) = rebalanced(&fake, &Policy::default(), dir.path()).await;
     assert!(summary.moves.is_empty() && !summary.is_whole(), "{summary:?}");
@@ -201,7 +201,7 @@ async fn what_ran_and_cannot_be_started_is_owed_by_every_later_run() {
             .any(|e| matches!(e, Event::Debt { still: Some(why), .. } if why.contains("No such profile")))
     );
 
-    // The next one that can start it does.
+    // The first run that can start the instance resolves the restart.
     let (summary, _) = rebalanced(&fake, &Policy::default(), dir.path()).await;
     assert!(summary.is_whole(), "{summary:?}");
     assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
@@ -230,7 +230,7 @@ async fn a_member_with_a_left_over_volume_is_gone_round() {
         name: "c0".into(),
         kind,
     };
-    // The engine shows it.
+    // The leftover has a database record.
     let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
     fake.put_volume(left("node2", VolumeKind::LeftOver));
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
@@ -240,7 +240,8 @@ async fn a_member_with_a_left_over_volume_is_gone_round() {
     let found = left_overs(&found, &Journal::peek(dir.path(), "").unwrap(), Dialect::Incus);
     assert_eq!((found.len(), found[0].member.0.as_str(), found[0].recorded), (1, "node2", true));
 
-    // It is on the disk alone: the first try fails, the second goes elsewhere, and that is remembered.
+    // The leftover exists only on disk: the first attempt fails, the second uses another member, and the rejection is
+    // recorded.
     let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
     let first = planned_to(&fake).await;
     fake.put_volume(left(&first, VolumeKind::Hidden));
@@ -253,7 +254,7 @@ async fn a_member_with_a_left_over_volume_is_gone_round() {
     let facts = facts::gather(&fake.client(), Asking::QUIETLY).await.unwrap();
     assert!(!left_overs(&facts, &past, Dialect::Incus)[0].recorded);
 
-    // Everywhere: it stays, and runs, and nothing is stopped in vain by the next run.
+    // Every target has a leftover: the instance keeps running, and the next run does not stop it again.
     let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
     fake.put_volume(left("node2", VolumeKind::Hidden));
     fake.put_volume(left("node3", VolumeKind::Hidden));
@@ -263,11 +264,11 @@ async fn a_member_with_a_left_over_volume_is_gone_round() {
     let stops = || fake.requests().iter().filter(|r| r.starts_with("PUT") && r.contains("/state")).count();
     let before = stops();
     rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert_eq!(stops(), before, "stopped in vain");
+    assert_eq!(stops(), before, "the instance was stopped needlessly");
     assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
 }
 
-/// LXD gives an instance another name while it moves it, and may leave it so.
+/// LXD renames an instance during a move, and a failed move can leave it under the temporary name.
 #[tokio::test]
 async fn an_instance_that_a_cut_move_renamed_gets_its_name_back() {
     let (fake, dir) = (Fake::cluster(Dialect::Lxd, 3).start(), tempfile::tempdir().unwrap());
@@ -289,7 +290,7 @@ async fn an_instance_that_a_cut_move_renamed_gets_its_name_back() {
     assert_eq!(fake.whereabouts("default", "lxd-move-of-5eed"), None);
 }
 
-/// A run was killed while LXD had given the instance another name, and its daemon died too.
+/// Both Stead and the daemon died while the instance had LXD's temporary name.
 #[tokio::test]
 async fn a_killed_move_finds_its_instance_under_the_name_that_lxd_gave_it() {
     let (fake, dir) = (Fake::cluster(Dialect::Lxd, 3).start(), tempfile::tempdir().unwrap());
@@ -340,13 +341,13 @@ async fn a_debt_is_not_forgotten_for_an_error_nor_paid_to_another_instance() {
     let (summary, _) = rebalanced(&fake, &Policy::default(), dir.path()).await;
     let names: Vec<&str> = summary.owed.iter().map(|(id, _)| id.name.as_str()).collect();
     assert_eq!(names, ["gone"]);
-    assert_eq!(at(&fake, "replaced").1, "Stopped", "it was never owed");
-    // It is really gone.
+    assert_eq!(at(&fake, "replaced").1, "Stopped", "a different instance with the same name was started");
+    // This time the lookup succeeds and shows that the instance is gone.
     let (summary, _) = rebalanced(&fake, &Policy::default(), dir.path()).await;
     assert!(summary.owed.is_empty(), "{summary:?}");
 }
 
-/// A shutdown goes on when nobody waits for it any more.
+/// A guest keeps shutting down after the stop request has timed out.
 #[tokio::test]
 async fn what_shuts_down_too_late_is_started_again() {
     let slow = || Fault::Fail { operation: "Stopping".into(), message: "context deadline exceeded".into() };
@@ -366,7 +367,7 @@ async fn what_shuts_down_too_late_is_started_again() {
         shell: &NoShell,
     };
     let tell = |event: Event| {
-        if matches!(&event, Event::Waits(who) if who.contains("c0 shuts down yet")) {
+        if matches!(&event, Event::Waits(who) if who.contains("c0 still shuts down")) {
             fake.set_status("default", "c0", "Stopped");
         }
     };
@@ -377,20 +378,20 @@ async fn what_shuts_down_too_late_is_started_again() {
     );
     assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
 
-    // Later still: the next run does it.
+    // If the instance stops even later, the next run restarts it.
     fake.inject(slow(), 1);
     rebalance(&client, &policy, dir.path(), limits).await.0.unwrap();
     let past = Journal::peek(dir.path(), "").unwrap();
     assert!(past.owed[0].shutting_down, "{past:?}");
     let (summary, told) = rebalanced(&fake, &Policy::default(), dir.path()).await;
-    assert!(summary.is_whole() && !told.iter().any(|e| matches!(e, Event::Debt { .. })), "it runs: {told:?}");
+    assert!(summary.is_whole() && !told.iter().any(|e| matches!(e, Event::Debt { .. })), "the instance is still running: {told:?}");
     fake.set_status("default", "c0", "Stopped");
     let (summary, _) = rebalanced(&fake, &Policy::default(), dir.path()).await;
     assert!(summary.is_whole(), "{summary:?}");
     assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
 }
 
-/// Planning again, because a member would not take one instance, does not hide that another was not moved.
+/// Replanning after a target rejects one instance must not hide the failed move of another.
 #[tokio::test]
 async fn failures_outlive_a_detour() {
     let (fake, dir) = (piled(2, |_, _| {}), tempfile::tempdir().unwrap());
@@ -402,7 +403,7 @@ async fn failures_outlive_a_detour() {
             kind: VolumeKind::Hidden,
         });
     }
-    // It has been deleted before it is planned again.
+    // c0 fails to move and is deleted before the replanning.
     fake.inject(Fault::Fail { operation: "c0".into(), message: "no".into() }, 2);
     let (_keep, stop) = watch::channel(false);
     let (client, policy, limits) = (fake.client(), drain("node1"), Limits::default());
@@ -455,7 +456,7 @@ async fn frozen_instances_come_back_frozen() {
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
     assert!(summary.is_whole() && summary.moves.len() == 2, "{summary:?}");
     assert_eq!((at(&fake, "c0").1.as_str(), at(&fake, "c1").1.as_str()), ("Frozen", "Running"));
-    // One that does not start at its target is frozen again where it was.
+    // An instance that fails to start on its target is frozen again on its source.
     fake.inject(Fault::Fail { operation: "Starting".into(), message: "Missing parent".into() }, 1);
     let before = at(&fake, "c0");
     rebalanced(&fake, &drain(&before.0), dir.path()).await;
@@ -509,11 +510,11 @@ async fn a_rate_that_cannot_be_kept_is_refused() {
     let began = Instant::now();
     let (report, told) = rebalance(&client, &drain("node1"), dir.path(), limits.clone()).await;
     assert!(report.unwrap().summary.is_whole());
-    // 256 MiB each: also the first waits until its whole copy is due.
+    // Each instance has 256 MiB. Even the first move waits until the budget covers its entire copy.
     assert!(matches!(told.first(), Some(Event::WaitsForRate { .. })), "{told:?}");
     assert!(began.elapsed() >= Duration::from_millis(3 * 256), "{told:?}");
 
-    // Nobody knows how large they are.
+    // Now the sizes are unknown.
     for n in 0..3 {
         fake.set_usage("default", &format!("c{n}"), Usage { disk_mib: 0, ..Usage::default() });
     }
@@ -526,7 +527,7 @@ async fn a_rate_that_cannot_be_kept_is_refused() {
         "{error}"
     );
     let plan = of_cluster(&client, &drain(&on[0]), &Aim::Balance, Sight::PLAIN).await.unwrap().plan;
-    assert!(plan.moves.iter().all(|m| m.size_mib.is_none()), "unknown is not 0: {plan:?}");
+    assert!(plan.moves.iter().all(|m| m.size_mib.is_none()), "an unknown size must not count as 0: {plan:?}");
 }
 
 #[tokio::test]
@@ -554,10 +555,10 @@ async fn a_pool_that_has_filled_up_since_the_plan_stops_nothing() {
     };
     let (_keep, stop) = watch::channel(false);
     let summary = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, fills).await.unwrap().summary;
-    let why = "the target has 100 MiB free in pool default, and it needs 300 MiB";
+    let why = "the target has 100 MiB free in pool default, but the instance needs 300 MiB";
     assert_eq!(summary.moves[0].1, Outcome::Failed(why.into()));
     assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
-    assert!(!fake.requests().iter().any(|r| r.starts_with("PUT /1.0/instances/c0/state")), "stopped in vain");
+    assert!(!fake.requests().iter().any(|r| r.starts_with("PUT /1.0/instances/c0/state")), "the instance was stopped needlessly");
 }
 
 #[tokio::test]
@@ -580,6 +581,6 @@ async fn a_mistyped_member_is_refused_and_an_absurd_limit_is_not() {
     });
     let plan = async |member| of_cluster(&fake.client(), &drain(member), &Aim::Balance, Sight::PLAIN).await;
     let refused = plan("nod1").await.unwrap_err();
-    assert_eq!(refused.to_string(), "the policy drains nod1, and the cluster has no such member");
+    assert_eq!(refused.to_string(), "the policy drains nod1, which is not a member of the cluster");
     assert_eq!(plan("node1").await.unwrap().plan.moves.len(), 1);
 }

@@ -1,4 +1,4 @@
-//! Upgrades stop at the first failure, keep the majority, and continue from wherever they ended.
+//! Tests that host upgrades abort at the first failure, preserve the quorum, and resume after an interruption.
 
 use crate::unharmed::{at, piled};
 use futures_util::future::BoxFuture;
@@ -25,11 +25,11 @@ use stead_placement::{Policy, snapshot::MemberName};
 use stead_testkit::{fake::Fake, kill::killed_after};
 use tokio::sync::watch;
 
-/// Hosts that boot in no time, and count how often they do.
+/// Fake hosts that boot instantly and count their boots.
 struct Hosts<'a> {
     fake: &'a Fake,
     boots: RefCell<BTreeMap<String, u32>>,
-    /// Members whose daemons do not answer.
+    /// Members whose daemons do not respond.
     silent: RefCell<BTreeSet<&'static str>>,
 }
 
@@ -77,7 +77,7 @@ impl World for Hosts<'_> {
     }
     fn reboot<'a>(&'a self, member: &'a str) -> Answer<'a, ()> {
         *self.boots.borrow_mut().entry(member.to_owned()).or_default() += 1;
-        // The connection ends with the host.
+        // The connection drops when the host goes down.
         Box::pin(async { Err("connection closed".to_owned()) })
     }
     fn renew<'a>(&'a self, _: &'a str, image: &'a str) -> Answer<'a, ()> {
@@ -115,7 +115,7 @@ async fn killed_at_any_moment_no_host_reboots_twice() {
         .is_none()
     {
         kills += u32::from(has_begun.take());
-        // Longer and longer, so that the end is reached.
+        // Let each run get further, so that one eventually finishes.
         steps = steps * 21 / 20 + 1;
     }
     assert!(kills > 5, "only {kills} kills landed");
@@ -129,7 +129,7 @@ async fn killed_at_any_moment_no_host_reboots_twice() {
     }
 }
 
-/// Hosts on which every command fails; only node3 has a newer kernel than it runs.
+/// A shell on which every command fails, except that the kernel query reports a newer kernel on node3.
 struct Programs;
 
 impl Shell for Programs {
@@ -146,7 +146,7 @@ impl Shell for Programs {
     }
 }
 
-/// An operator of hosts, who waits for no member.
+/// Runs upgrades with a zero timeout.
 struct Operator<'a> {
     hosts: Hosts<'a>,
     client: Client,
@@ -198,7 +198,7 @@ impl<'a> Operator<'a> {
         self.upgrade(wanted, false, tell).await.unwrap_err().to_string()
     }
 
-    /// The members that had their turns, and those that are left.
+    /// Runs an upgrade and returns the upgraded and the remaining members.
     async fn turns(&self, wanted: &Wanted, tell: impl Fn(Event)) -> [String; 2] {
         let Report { done, left, .. } = self.upgrade(wanted, false, tell).await.unwrap();
         [done, left].map(|members| members.into_iter().map(|m| m.0).collect::<Vec<_>>().join(" "))
@@ -218,11 +218,11 @@ async fn no_member_goes_that_the_majority_needs() {
     let fake = piled(1, |_, _| {});
     let ann = Operator::of(&fake);
     ann.hosts.silent.borrow_mut().insert("node3");
-    let why = "without node2, 1 of 3 voters would answer, and the cluster's database needs 2";
-    assert_eq!(ann.fails(&reboot(), drop).await, format!("node2 may not go now: {why}"));
+    let why = "without node2, only 1 of 3 voters would be available, but the quorum is 2";
+    assert_eq!(ann.fails(&reboot(), drop).await, format!("cannot take node2 out of service: {why}"));
     assert_eq!(ann.client.member("node2").await.unwrap().value.status, "Online");
 
-    // The other member fails after the gate; and is still away when the upgrade is continued.
+    // The other member fails after the safety checks, and is still down when the upgrade resumes.
     ann.hosts.silent.take();
     let dies = |event| {
         if matches!(event, Event::Begins(_, Step::Evacuate)) {
@@ -246,7 +246,7 @@ async fn a_member_that_does_not_return_ends_the_upgrade() {
             ann.hosts.silent.borrow_mut().insert("node2");
         }
     };
-    assert_eq!(ann.fails(&reboot(), stays_away).await, "node2 is not well after 0 s: it does not answer");
+    assert_eq!(ann.fails(&reboot(), stays_away).await, "node2 did not become healthy within 0 s: it is not responding");
     assert_eq!(ann.hosts.booted(), ["node2"]);
     ann.hosts.silent.take();
     assert_eq!(ann.turns(&reboot(), drop).await, ["node2 node3 node1", ""]);
@@ -259,17 +259,17 @@ async fn a_step_that_fails_ends_the_upgrade() {
     let ann = Operator::of(&fake);
     let some = |text: &str| Some(text.to_owned());
     for (wanted, why) in [
-        (Wanted { before: some("exit 3"), ..reboot() }, "run `exit 3` here: exit status: 3"),
+        (Wanted { before: some("exit 3"), ..reboot() }, "run `exit 3` locally: exit status: 3"),
         (
             Wanted { run: some("apt {member}"), ..reboot() },
-            "run `apt node2` there: exit code 100: no space left",
+            "run `apt node2` on the member: exit code 100: no space left",
         ),
         (Wanted { image: some("next"), ..reboot() }, "boot image next: there is no image next"),
     ] {
         let error = ann.upgrade(&wanted, true, drop).await.unwrap_err();
         assert_eq!(error.to_string(), format!("node2: cannot {why}"));
         assert!(ann.hosts.booted().is_empty());
-        assert_eq!(ann.fails(&reboot(), drop).await, "an upgrade with other options was left at node2");
+        assert_eq!(ann.fails(&reboot(), drop).await, "an unfinished upgrade with different options stopped at node2");
     }
     assert_eq!(ann.upgrade(&reboot(), true, drop).await.unwrap().done.len(), 3);
     assert_eq!(ann.client.member("node2").await.unwrap().value.status, "Online");
@@ -291,7 +291,7 @@ async fn a_member_that_was_restored_meanwhile_is_evacuated_again() {
     assert_eq!(at(&fake, "c0").0, "node1");
     let is_empty = |event| {
         if matches!(event, Event::Begins(_, Step::Reboot)) {
-            assert_ne!(at(&fake, "c0").0, "node1", "it is rebooted with its instance");
+            assert_ne!(at(&fake, "c0").0, "node1", "the member was rebooted without being evacuated");
         }
     };
     assert_eq!(ann.turns(&wanted, is_empty).await, ["node1", ""]);

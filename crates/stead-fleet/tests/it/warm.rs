@@ -1,5 +1,5 @@
-//! Running containers that are copied before they are stopped: whatever fails or dies on the way, each is there once, runs,
-//! and is the same as before.
+//! Tests of the copy-and-refresh move. After any failure or crash, exactly one instance must exist, running and with
+//! its original settings.
 
 use crate::unharmed::{at, drain, piled, rebalance, rebalanced};
 use futures_util::future::join_all;
@@ -12,7 +12,7 @@ use stead_incus::{
 use stead_placement::Policy;
 use stead_testkit::fake::{Fake, Fault, Usage};
 
-/// On node1, running, with settings that a copy does not get by itself.
+/// Starts a cluster with one running container on node1. Its settings include some that a plain copy would lose.
 fn one() -> Fake {
     piled(1, |_, new| {
         for (key, value) in [
@@ -32,14 +32,14 @@ async fn c0(fake: &Fake) -> Instance {
     fake.client().instance_full("default", "c0").await.unwrap()
 }
 
-/// All of its settings that are its own rather than its member's.
+/// Returns the instance's settings without those that depend on its member.
 fn own(instance: &Instance) -> Config {
     let of_member = ["volatile.idmap.base", "volatile.last_state.power"];
     let config = instance.config.clone().into_iter();
     config.filter(|(key, _)| !of_member.contains(&key.as_str())).collect()
 }
 
-/// It is there once, runs, and is what it was.
+/// Asserts that the instance exists exactly once, is running, and is unchanged.
 async fn assert_same(fake: &Fake, before: &Instance, when: &str) {
     assert_eq!(fake.names("default"), ["c0"], "{when}");
     let now = c0(fake).await;
@@ -47,7 +47,7 @@ async fn assert_same(fake: &Fake, before: &Instance, when: &str) {
     assert_eq!(own(&now), own(before), "{when}");
     let rest = |i: &Instance| (i.description.clone(), i.profiles.clone(), i.snapshots.clone());
     assert_eq!(rest(&now), rest(before), "{when}");
-    assert_eq!(fake.collisions(), Vec::<String>::new(), "two ran with one address: {when}");
+    assert_eq!(fake.collisions(), Vec::<String>::new(), "two instances ran with the same address: {when}");
 }
 
 #[tokio::test]
@@ -147,7 +147,7 @@ async fn killed_at_any_moment_it_is_one_running_instance_after_the_next_run() {
     let killed = |moment: usize| async move {
         let (fake, dir) = (one(), tempfile::tempdir().unwrap());
         let before = c0(&fake).await;
-        // Long enough for kills to hit the middle of things.
+        // Slow down operations so that a kill can land in the middle of one.
         fake.inject(Fault::Delay { operation: "instance".into(), by: Duration::from_millis(20) }, 1000);
         let (client, policy) = (fake.client(), drain("node1"));
         let run = rebalance(&client, &policy, dir.path(), Limits::default());
@@ -158,7 +158,7 @@ async fn killed_at_any_moment_it_is_one_running_instance_after_the_next_run() {
         };
         tokio::select! { _ = run => {}, () = asked => {} }
         if moment % 2 == 1 {
-            // The daemons die as well, and start what starts by itself.
+            // Restart the daemons too, which autostarts instances.
             fake.halt();
             fake.resume();
         }
@@ -173,7 +173,7 @@ async fn killed_at_any_moment_it_is_one_running_instance_after_the_next_run() {
     assert!(halfway > 10, "only {halfway} kills hit a copy");
 }
 
-/// What a run left whose journal is gone is nobody's instance, and is removed.
+/// A copy left by a run whose journal is lost is ignored by the plan and deleted.
 #[tokio::test]
 async fn a_forgotten_copy_is_not_counted_and_removed() {
     let (fake, dir) = (one(), tempfile::tempdir().unwrap());
@@ -189,7 +189,7 @@ async fn a_forgotten_copy_is_not_counted_and_removed() {
     let (summary, _) = rebalanced(&fake, &Policy::default(), elsewhere.path()).await;
     assert!(summary.moves.is_empty(), "{summary:?}");
     assert_same(&fake, &before, "forgotten").await;
-    // Somebody's instance that only has such a name stays.
+    // A user's instance that merely has such a name is kept.
     let client = fake.client();
     client.set_instance_state("default", "c0", StateAction::Stop, Duration::ZERO).await.unwrap();
     client.rename_instance("default", "c0", "stead-copy-of-c1").await.unwrap();
@@ -216,12 +216,12 @@ async fn an_instance_starts_although_its_project_forbids_restoring_its_identity(
     );
 }
 
-/// The request that gives the copy its name.
+/// The request that gives the copy the instance's name.
 const SECOND_RENAME: &str = "POST /1.0/instances/stead-copy-of-c0";
-/// The request that renames an original, or moves an instance as a whole.
+/// The request that renames the original, which is also the request of the engine's own move.
 const FIRST_RENAME: &str = "POST /1.0/instances/c0?";
 
-/// A run is killed before this request of its move.
+/// Starts a move and kills it just before `request`.
 async fn killed_before(fake: &Fake, dir: &Path, request: &str) {
     fake.inject(Fault::Drop { request: request.into(), after_acting: false }, 1000);
     let (client, policy) = (fake.client(), drain("node1"));
@@ -253,12 +253,12 @@ async fn an_original_outlives_a_stranger_that_takes_its_name() {
     let elsewhere = tempfile::tempdir().unwrap();
     for dir in [&dir, &dir, &elsewhere] {
         let (summary, _) = Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await;
-        assert!(summary.owed[0].1.contains("it is called stead-original-of-c0"), "{summary:?}");
+        assert!(summary.owed[0].1.contains("it is still named stead-original-of-c0"), "{summary:?}");
         assert!(fake.names("default").contains(&"stead-original-of-c0".to_owned()));
     }
     fake.remove_instance("default", "c0");
     assert!(Box::pin(rebalanced(&fake, &Policy::default(), dir.path())).await.0.is_whole());
-    assert_same(&fake, &before, "the stranger is gone").await;
+    assert_same(&fake, &before, "the other instance was deleted").await;
 }
 
 #[tokio::test]

@@ -1,6 +1,4 @@
-//! Pictures of a cluster: as a table ([`text`]), as a page, and in the terminal.
-//!
-//! Own how an overview looks, and look at nothing themselves.
+//! Renders a cluster overview as a table ([`text`]), an HTML page or a live terminal view.
 
 pub mod page;
 pub mod screen;
@@ -12,12 +10,12 @@ use stead_fleet::{
 };
 use stead_placement::{Resource, load::Load};
 
-/// Characters of a bar in the table.
+/// Width of a usage bar, in characters.
 const BAR: usize = 10;
-/// What is not known, or not there.
+/// Shown for a value that is unknown or absent.
 const NOTHING: &str = "-";
 
-/// A cluster as a table, with what there is to say.
+/// Renders the members as a table, followed by the quorum, problems and balance.
 pub fn text(found: &Overview) -> String {
     let rows: Vec<Vec<String>> = found.members.iter().map(row).collect();
     let mut text = match rows.is_empty() {
@@ -42,7 +40,7 @@ fn row(member: &MemberView) -> Vec<String> {
     ]
 }
 
-/// Whether it is well, and what could be better, as sentences.
+/// Returns the lines below the table.
 fn remarks(found: &Overview) -> Vec<String> {
     let problems = found.health.problems.iter().map(ToString::to_string);
     let plan = found.plan.iter().flat_map(|plan| plan.remarks.iter().cloned().chain([balance(plan)]));
@@ -51,17 +49,17 @@ fn remarks(found: &Overview) -> Vec<String> {
 
 fn quorum(q: Quorum) -> Option<String> {
     q.holds.map(|holds| match holds {
-        true => format!("{} of {} voters answer, {} more may be lost", q.answering, q.voters, q.may_lose),
-        false => format!("{} of {} voters answer, {} are needed", q.answering, q.voters, q.needed),
+        true => format!("{} of {} voters available, failure tolerance {}", q.answering, q.voters, q.may_lose),
+        false => format!("{} of {} voters available, {} required for a quorum", q.answering, q.voters, q.needed),
     })
 }
 
 fn balance(plan: &PlanView) -> String {
     let i = plan.imbalance;
     match plan.moves.len() {
-        0 => "the members are as even as they can be".to_owned(),
+        0 => "the cluster is as balanced as it can be".to_owned(),
         n => format!(
-            "{n} {} would bring the imbalance from {} to {}: `stead fleet rebalance`",
+            "{n} {} would reduce the imbalance from {} to {}; run `stead fleet rebalance`",
             if n == 1 { "move" } else { "moves" },
             ratio(i.before_ppm),
             ratio(i.after_ppm)
@@ -73,7 +71,7 @@ fn load<'a>(member: &'a MemberView, resource: &Resource) -> Option<&'a Load> {
     member.loads.iter().find(|load| load.resource == *resource)
 }
 
-/// In per cent; what is promised where nothing can be is all of it.
+/// Returns usage as a percentage. Any usage of a resource with no capacity counts as 100.
 fn share(promised: u64, usable: u64) -> u64 {
     match (promised, usable) {
         (0, 0) => 0,
@@ -91,7 +89,7 @@ fn bar(percent: u64, width: usize) -> String {
     "█".repeat(filled) + &"░".repeat(width - filled)
 }
 
-/// `62 %`, and what it becomes.
+/// Formats usage as `62 %`, or as `62 -> 40 %` if the plan changes it.
 fn share_text(load: &Load) -> String {
     match shares(load) {
         (now, planned) if now == planned => format!("{now} %"),
@@ -103,7 +101,7 @@ fn bar_and_share(load: &Load) -> String {
     format!("{} {}", bar(shares(load).0, BAR), share_text(load))
 }
 
-/// An example with everything that can be shown.
+/// Returns an overview that exercises every element of the views.
 #[cfg(test)]
 fn example() -> Overview {
     use stead_fleet::{
@@ -151,7 +149,7 @@ fn example() -> Overview {
         problems: vec![Problem {
             level: Level::Critical,
             member: Some("node4".into()),
-            text: "does not answer".into(),
+            text: "is unreachable".into(),
         }],
     };
     let planned = Planned { fingerprint: String::new(), snapshot, plan };

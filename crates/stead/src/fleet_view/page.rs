@@ -1,4 +1,4 @@
-//! A cluster as a page for browsers: one file, without scripts and without anything from elsewhere.
+//! Renders a cluster overview as a self-contained HTML page, without scripts or external resources.
 
 use super::{balance, quorum, share_text, shares};
 use crate::verbs::fleet::{copies, ratio};
@@ -12,7 +12,6 @@ use stead_placement::load::Load;
 
 const STYLE: &str = include_str!("page.css");
 
-/// The page.
 pub fn text(found: &Overview) -> String {
     let health = &found.health;
     let mut domains: BTreeMap<Option<&str>, Vec<&MemberView>> = BTreeMap::new();
@@ -73,7 +72,7 @@ fn card(found: &Overview, member: &MemberView) -> Markup {
     }
 }
 
-/// How full, now and after the plan.
+/// Renders the usage of one resource before and after the plan.
 fn bars(load: &Load) -> Markup {
     let (now, planned) = shares(load);
     let amounts = format!("{} of {}", load.resource.show(load.now), load.resource.show(load.usable));
@@ -93,7 +92,7 @@ fn bars(load: &Load) -> Markup {
 fn chip(instance: &InstanceView) -> Markup {
     let class = [("runs", instance.runs), ("vm", instance.is_vm), ("goes", instance.goes_to.is_some())];
     let class: Vec<&str> = class.into_iter().filter(|(_, is_so)| *is_so).map(|(class, _)| class).collect();
-    let title = if instance.runs { "runs" } else { "is stopped" };
+    let title = if instance.runs { "running" } else { "stopped" };
     html! {
         li class=(class.join(" ")) title=(title) {
             (instance.id) @if let Some(to) = &instance.goes_to { " → " (to.0) }
@@ -130,7 +129,8 @@ mod tests {
     use std::{fs, process::Command};
     use stead_os::command;
 
-    /// What a browser makes of it: the title has the width of the page beside that of the window, and what is cut off or has no size.
+    /// Writes three results into the page title: whether the page fits the window, the number of elements checked, and
+    /// the elements that are clipped or have no height.
     const MEASURE: &str = "<script>
         const all = [...document.querySelectorAll('h1,h2,h3,.bar,.share,.what,li,td')];
         const bad = all.filter(e => e.scrollWidth > e.clientWidth + 1 && e.clientWidth || !e.getBoundingClientRect().height);
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn a_browser_shows_all_of_it() {
         let text = text(&example());
-        assert!(!text.contains("<b>") && !text.contains("http"), "names are escaped, and nothing is loaded");
+        assert!(!text.contains("<b>") && !text.contains("http"), "names must be escaped and no external resource may be loaded");
         let browser = "chromium-headless-shell";
         if command::find(browser).is_none() {
             return stead_testkit::host::skipped("a_browser_shows_all_of_it", &format!("no {browser}"));

@@ -1,4 +1,4 @@
-//! A cluster in the terminal, kept up to date.
+//! A live terminal view of a cluster.
 
 use super::{balance, bar, load, quorum, share_text, shares};
 use crate::{
@@ -22,19 +22,18 @@ use stead_fleet::{
 use stead_placement::Resource;
 use tokio::{sync::mpsc, time::sleep};
 
-/// Characters of a bar.
+/// Width of a usage bar, in characters.
 const BAR: usize = 16;
 
-/// What is on the screen.
 #[derive(Default)]
 struct Screen {
     found: Option<Overview>,
-    /// Why the last look failed.
+    /// The error of the last refresh.
     error: Option<String>,
     members: TableState,
 }
 
-/// The terminal as it was, when this is dropped.
+/// Restores the terminal on drop.
 struct Restored;
 
 impl Drop for Restored {
@@ -43,9 +42,9 @@ impl Drop for Restored {
     }
 }
 
-/// Shows what `look` finds, and looks again after each pause, until somebody has seen enough.
+/// Displays the result of `refresh` and repeats it after each `pause`, until the user quits.
 pub async fn watch(look: impl AsyncFn() -> Result<Overview>, pause: Duration) -> Result<Exit> {
-    let mut terminal = ratatui::try_init().context("cannot use the terminal")?;
+    let mut terminal = ratatui::try_init().context("cannot initialize the terminal")?;
     let _restored = Restored;
     let (typed, mut keys) = mpsc::unbounded_channel();
     thread::spawn(move || while event::read().is_ok_and(|event| typed.send(event).is_ok()) {});
@@ -59,7 +58,7 @@ pub async fn watch(look: impl AsyncFn() -> Result<Overview>, pause: Duration) ->
         };
         tokio::pin!(looked);
         let next = loop {
-            terminal.draw(|frame| screen.draw(frame)).context("cannot draw")?;
+            terminal.draw(|frame| screen.draw(frame)).context("cannot draw to the terminal")?;
             tokio::select! {
                 looked = &mut looked => break looked,
                 key = keys.recv() => if screen.leaves(key) { return Ok(Exit::SUCCESS) },
@@ -73,7 +72,7 @@ pub async fn watch(look: impl AsyncFn() -> Result<Overview>, pause: Duration) ->
         }
         tokio::pin!(pause);
         loop {
-            terminal.draw(|frame| screen.draw(frame)).context("cannot draw")?;
+            terminal.draw(|frame| screen.draw(frame)).context("cannot draw to the terminal")?;
             tokio::select! {
                 () = &mut pause => break,
                 key = keys.recv() => if screen.leaves(key) { return Ok(Exit::SUCCESS) },
@@ -92,9 +91,9 @@ fn colour(level: Level) -> Color {
 }
 
 impl Screen {
-    /// Does what was typed. Whether that is to leave.
+    /// Handles an input event and returns whether to quit.
     fn leaves(&mut self, event: Option<Event>) -> bool {
-        // Without an end to read from there is nobody any more.
+        // The input has been closed.
         let Some(event) = event else { return true };
         let Event::Key(key) = event else { return false };
         if key.kind != KeyEventKind::Press {
@@ -112,7 +111,7 @@ impl Screen {
 
     fn draw(&mut self, frame: &mut Frame<'_>) {
         let Some(found) = &self.found else {
-            let text = self.error.as_deref().unwrap_or("asking the members …");
+            let text = self.error.as_deref().unwrap_or("loading …");
             frame.render_widget(Paragraph::new(text).wrap(Wrap::default()), frame.area());
             return;
         };
@@ -158,7 +157,7 @@ impl Screen {
                     Line::from_iter([Some(name), goes].into_iter().flatten())
                 })
                 .collect();
-            let block = Block::bordered().title(format!(" instances of {} ", member.name));
+            let block = Block::bordered().title(format!(" instances on {} ", member.name));
             frame.render_widget(Paragraph::new(lines).block(block), instances);
         }
         let problems = found.health.problems.iter().map(|p| Line::from(p.sentence()).fg(colour(p.level)));
@@ -171,7 +170,7 @@ impl Screen {
         let now = match &self.error {
             Some(error) => Span::from(format!("{}: {error}", found.at.strftime("%T UTC"))).red(),
             None => {
-                Span::from(format!("{}  ↑ ↓ choose a member  q leaves", found.at.strftime("%T UTC"))).dim()
+                Span::from(format!("{}  ↑ ↓ select a member  q quit", found.at.strftime("%T UTC"))).dim()
             }
         };
         frame.render_widget(Line::from(now), foot);
@@ -218,9 +217,9 @@ mod tests {
             assert!(!screen.leaves(key(KeyCode::Down)));
         }
         terminal.draw(|frame| screen.draw(frame)).unwrap();
-        assert!(terminal.backend().to_string().contains("instances of node4"));
+        assert!(terminal.backend().to_string().contains("instances on node4"));
         assert!(screen.leaves(key(KeyCode::Char('q'))));
-        // A terminal that is too small is no reason to panic.
+        // A tiny terminal must not cause a panic.
         Terminal::new(TestBackend::new(7, 3)).unwrap().draw(|frame| screen.draw(frame)).unwrap();
     }
 }

@@ -1,5 +1,5 @@
-//! `stead fleet` on real clusters: a pile on one member is spread as the rules say, new instances follow, and what is
-//! killed or restarted in the middle is gone on with.
+//! Tests of `stead fleet` on real clusters. This module has the shared fixture and the tests of trust, rebalancing,
+//! placement and resuming after kills and daemon restarts.
 
 mod staying;
 mod twins;
@@ -30,12 +30,12 @@ use stead_incus::{
 use stead_testkit::{host::has_time, image, parts::Parts, wait::SOON};
 
 pub const PROJECT: &str = "default";
-/// What the cluster is called here.
+/// The name of the remote for the test cluster.
 pub const REMOTE: &str = "lab";
-/// Stopped, and to be so afterwards; all others run.
+/// The one instance that is stopped and must stay stopped.
 const STOPPED: &str = "c9";
 
-/// A cluster and a client of it.
+/// A running test cluster with a client.
 pub struct Fleet {
     pub w: World,
     pub name: &'static str,
@@ -44,18 +44,18 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Three members, and the tiny image.
+    /// Starts a three-member cluster and uploads the tiny image.
     pub fn up(test: &str, name: &'static str, image: &str, network: u8) -> Option<Self> {
         Self::with_disks(test, name, image, network, "[{name: pool, size: 4GiB, role: storage}]")
     }
 
-    /// The same with these disks.
+    /// Like [`Self::up`], with the given disks.
     pub fn with_disks(test: &str, name: &'static str, image: &str, network: u8, disks: &str) -> Option<Self> {
         let lan = format!("{{ name: lan, ipv4: 10.{network}.0.0/24, ipv6: \"fd{network}::/64\" }}");
         Self::of(test, name, image, &lan, disks)
     }
 
-    /// The same on this network.
+    /// Like [`Self::with_disks`], on the given network.
     pub fn of(test: &str, name: &'static str, image: &str, lan: &str, disks: &str) -> Option<Self> {
         let w = World::new(test, &[image])?;
         let yaml = format!(
@@ -73,7 +73,7 @@ impl Fleet {
         Some(Self { w, name, runtime, client })
     }
 
-    /// Has a remote forget its members' own addresses, which lead out of this host from here.
+    /// Removes the members' own addresses from a remote, because from this host they would be routed to the outside.
     pub fn keep_to_loopback(&self, remote: &str) {
         let file = self.w.state.join(format!("fleet/remotes/{remote}.json"));
         let mut known: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
@@ -81,7 +81,7 @@ impl Fleet {
         fs::write(file, known.to_string()).unwrap();
     }
 
-    /// An instance on a member, running unless it is the one that is not to run.
+    /// Creates an instance on a member and starts it, unless it is [`STOPPED`].
     pub fn create(&self, name: &str, member: &str, config: &[(&str, &str)]) {
         let mut new = NewInstance::of_image(name, "stead-tiny");
         new.config = config.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect::<Config>();
@@ -100,7 +100,7 @@ impl Fleet {
         });
     }
 
-    /// Ten on the first member: three that must be apart, two that must be together, five without wishes.
+    /// Creates ten instances on node1: three in a spread group, two in a compact group, and five without a group.
     fn pile(&self) {
         for n in 0..10 {
             let group: &[(&str, &str)] = match n {
@@ -121,10 +121,10 @@ impl Fleet {
         self.runtime.block_on(self.client.instances()).unwrap()
     }
 
-    /// Which of these instances is where.
+    /// Returns the member of each named instance.
     pub fn places(&self, names: &[&str]) -> Vec<String> {
         let all = self.instances();
-        let place = |name: &&str| all.iter().find(|i| i.name == **name).expect("is there").location.clone();
+        let place = |name: &&str| all.iter().find(|i| i.name == **name).expect("the instance must exist").location.clone();
         names.iter().map(place).collect()
     }
 
@@ -134,14 +134,15 @@ impl Fleet {
         });
     }
 
-    /// The ten are there, once, in the database and on disk, and each runs that ran.
+    /// Asserts that all ten instances exist exactly once, in the database and as volumes, and have their original power
+    /// state.
     #[track_caller]
     fn assert_whole(&self) {
         let all = self.instances();
         let names: BTreeSet<&str> = all.iter().map(|i| i.name.as_str()).collect();
         let expected: Vec<String> = (0..10).map(|n| format!("c{n}")).collect();
-        assert_eq!(names, expected.iter().map(String::as_str).collect(), "lost or added");
-        assert_eq!(all.len(), 10, "an instance is there twice");
+        assert_eq!(names, expected.iter().map(String::as_str).collect(), "an instance was lost or added");
+        assert_eq!(all.len(), 10, "an instance is duplicated");
         for i in &all {
             let want = if i.name == STOPPED { "Stopped" } else { "Running" };
             assert_eq!(i.status, want, "{} on {}", i.name, i.location);
@@ -159,10 +160,10 @@ impl Fleet {
                 i.name
             );
         }
-        assert!(copies.is_empty(), "volumes of no instance: {copies:?}");
+        assert!(copies.is_empty(), "orphaned volumes: {copies:?}");
     }
 
-    /// `stead fleet` on this cluster, which is reached as any foreign one is.
+    /// Returns the arguments for running `stead fleet` against this cluster as a remote.
     fn arguments<'a>(&self, args: &[&'a str]) -> Vec<&'a str> {
         [&["fleet"], args, &["--remote", REMOTE]].concat()
     }
@@ -179,7 +180,7 @@ impl Fleet {
     fn planned(&self, args: &[&str]) -> Value {
         serde_json::from_str(&self.fleet_ok(&[&["plan", "--json"], args].concat())).unwrap()
     }
-    /// The stock client on this cluster.
+    /// Runs the `incus` or `lxc` client against this cluster.
     fn stock(&self, args: &[&str]) -> Option<Said> {
         self.w.client(self.name, args)
     }
@@ -201,7 +202,7 @@ fn a_fleet_of_incus_6() {
         Some(_) => drop(parts.run(name, || part(&f))),
         None => parts.skip(name, "the stock client is not installed"),
     };
-    with_stock_client(&mut parts, "newcomers", newcomers);
+    with_stock_client(&mut parts, "new instances", newcomers);
     with_stock_client(&mut parts, "racks", racks);
     parts.run("windows", || windows(&f));
     parts.run("preferred", || preferred(&f));
@@ -222,7 +223,7 @@ fn a_fleet_of_lxd_5() {
     let mut parts = Parts::new();
     parts.run("spread", || spread(&f));
     parts.run("too small", || too_small(&f));
-    parts.run("newcomers", || newcomers_without_a_scriptlet(&f));
+    parts.run("new instances", || newcomers_without_a_scriptlet(&f));
     parts.end();
     f.w.down(f.name);
 }
@@ -234,7 +235,7 @@ fn newcomers_without_a_scriptlet(f: &Fleet) {
         let said = f.fleet(way);
         assert_eq!(said.code, 1);
         assert!(
-            said.stderr.contains("the server cannot place instances by a scriptlet")
+            said.stderr.contains("the server does not support placement scriptlets")
                 && said.stderr.contains("instances_placement_scriptlet"),
             "{}",
             said.stderr
@@ -242,10 +243,11 @@ fn newcomers_without_a_scriptlet(f: &Fleet) {
     }
 }
 
-/// From a token to a remote; `add` is how the engine's own client makes one, the name comes last.
+/// Tests `trust`, `remotes` and `forget`, and leaves the remote [`REMOTE`] in place. `add` is the engine's command that
+/// creates a token, without the trailing name.
 pub(crate) fn trusted(f: &Fleet, add: &[&str]) {
     let token = |name: &str| f.w.exec(f.name, "node1", &[add, &[name]].concat());
-    // `stead` itself, or by way of another program.
+    // Runs `stead`, optionally through a wrapper command.
     let run = |by: &[&str], args: &[&str], input: &str| {
         let stead = f.w.command(&[&["fleet"], args].concat());
         let mut words: Vec<&OsStr> = by.iter().map(OsStr::new).collect();
@@ -254,12 +256,12 @@ pub(crate) fn trusted(f: &Fleet, add: &[&str]) {
         let mut command = Command::new(words[0]);
         command.args(&words[1..]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        // It may have ended without reading.
+        // The process may exit without reading its input.
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
         said(child.wait_with_output().unwrap())
     };
     let trust = |by: &[&str], args: &[&str], input: &str| run(by, &[&["trust"], args].concat(), input);
-    // Where the token's own addresses are reached.
+    // The token's addresses are reachable only inside the cluster's network namespace.
     let inside = ["nsenter", &format!("--net=/run/netns/stead-{}", f.name)];
     let said = trust(&inside, &["inside"], &token("stead-inside"));
     assert_eq!(said.code, 0, "{}", said.stderr);
@@ -271,16 +273,16 @@ pub(crate) fn trusted(f: &Fleet, add: &[&str]) {
     let said = trust(&inside, &["guest"], &restricted);
     assert!(said.code == 0 && said.stdout.contains("only for project default"), "{said:?}");
     let said = run(&inside, &["plan", "--remote", "guest"], "");
-    assert!(said.code == 2 && said.stderr.contains("only for project default"), "{said:?}");
+    assert!(said.code == 2 && said.stderr.contains("restricted to project default"), "{said:?}");
 
-    let Endpoint::Https { address, .. } = f.client.endpoint() else { panic!("not over the network") };
+    let Endpoint::Https { address, .. } = f.client.endpoint() else { panic!("expected an HTTPS endpoint") };
     let outside = [REMOTE, "--address", address.as_str()];
     let printed = token("stead");
     let mut wrong = TrustToken::decode(printed.lines().last().unwrap()).unwrap();
     wrong.fingerprint = "0".repeat(64);
     let said = trust(&[], &outside, &wrong.encode());
     assert!(said.code == 2 && said.stderr.contains("shows the certificate"), "{}", said.stderr);
-    assert_eq!(trust(&[], &outside, "nonsense").code, 2);
+    assert_eq!(trust(&[], &outside, "not-a-token").code, 2);
     let said = trust(&[], &outside, &printed);
     assert_eq!(said.code, 0, "{}", said.stderr);
     f.keep_to_loopback(REMOTE);
@@ -289,7 +291,7 @@ pub(crate) fn trusted(f: &Fleet, add: &[&str]) {
     let said = trust(&[], &outside, &printed);
     assert!(said.code == 2 && said.stderr.contains("already"), "{}", said.stderr);
     let said = trust(&[], &["other", "--address", address], &printed);
-    assert_eq!(said.code, 1, "a token was taken twice");
+    assert_eq!(said.code, 1, "a token was accepted twice");
     let listed = f.w.ok(&["fleet", "remotes"]);
     assert!(listed.contains("inside") && listed.contains(address.as_str()), "{listed}");
 
@@ -297,11 +299,11 @@ pub(crate) fn trusted(f: &Fleet, add: &[&str]) {
     assert_eq!(said.code, 0, "{}", said.stderr);
     assert!(!known("stead-inside") && known("stead"));
     let said = f.w.stead(&["fleet", "plan", "--remote", "inside"]);
-    assert!(said.code == 2 && said.stderr.contains("no remote inside"), "{}", said.stderr);
+    assert!(said.code == 2 && said.stderr.contains("remote inside not found"), "{}", said.stderr);
     assert!(f.fleet_ok(&["plan"]).contains("nothing to move"));
 }
 
-/// The pile is taken apart as planned, and then there is nothing more to do.
+/// A rebalance makes exactly the planned moves, and a second plan is empty.
 fn spread(f: &Fleet) {
     let plan = f.planned(&[]);
     let shown = f.fleet_ok(&["plan"]);
@@ -313,7 +315,7 @@ fn spread(f: &Fleet) {
     }
     assert!(shown.contains("group web") && shown.contains("balance"), "{shown}");
     assert!((5..=8).contains(&moves(&plan).len()), "{shown}");
-    // Looking changes nothing.
+    // A dry run changes nothing.
     assert_eq!(f.fleet_ok(&["rebalance", "--dry-run"]), shown);
     assert!(f.instances().iter().all(|i| i.location == "node1"));
 
@@ -321,7 +323,7 @@ fn spread(f: &Fleet) {
     println!("{}{}", said.stderr, said.stdout);
     assert_eq!(said.code, 0, "{}", said.stderr);
     assert!(
-        said.stdout.contains(&format!("{} moved, 0 failed, 0 left", moves(&plan).len())),
+        said.stdout.contains(&format!("{} moved, 0 failed, 0 remaining", moves(&plan).len())),
         "{}",
         said.stdout
     );
@@ -336,13 +338,13 @@ fn spread(f: &Fleet) {
     let web: BTreeSet<String> = f.places(&["c0", "c1", "c2"]).into_iter().collect();
     assert_eq!(web.len(), 3, "the strictly spread group is together on {web:?}");
     let db = f.places(&["c3", "c4"]);
-    assert_eq!(db[0], db[1], "the strictly compact group is apart");
+    assert_eq!(db[0], db[1], "the strictly compact group is split");
     let again = f.fleet_ok(&["plan"]);
     assert!(again.contains("nothing to move"), "{again}");
     assert!(f.fleet_ok(&["rebalance"]).contains("nothing to move"));
 }
 
-/// The strict groups become preferring ones, so that any member can be emptied.
+/// Relaxes the strict groups to preferred ones, so that any member can be drained.
 fn preferred(f: &Fleet) {
     let config = Config::from([("user.stead.group.strength".into(), "preferred".into())]);
     f.runtime.block_on(async {
@@ -352,7 +354,7 @@ fn preferred(f: &Fleet) {
     });
 }
 
-/// No member has room for it: what is said has both numbers in it.
+/// An instance that fits on no member is reported with both its size and the largest capacity.
 fn too_small(f: &Fleet) {
     let has = f.runtime.block_on(f.client.resources(Some("node2"))).unwrap().memory.total >> 20;
     f.create("big", "node2", &[("limits.memory", &format!("{}MiB", has + 1024))]);
@@ -370,10 +372,11 @@ fn too_small(f: &Fleet) {
     f.delete("big");
 }
 
-/// `place` and the server's scriptlet choose alike, for instances of the stock client too.
+/// `place` and the installed scriptlet choose the same members, including for instances created with the `incus`
+/// client.
 fn newcomers(f: &Fleet) {
     let has = f.runtime.block_on(f.client.resources(Some("node1"))).unwrap().memory.total >> 20;
-    // The member with the fewest instances gets the most memory promised: what the server's own rule chooses is wrong.
+    // Commit the most memory on the member with the fewest instances, so that the server's default choice is wrong.
     let mut count: BTreeMap<String, u32> = BTreeMap::new();
     f.instances().into_iter().for_each(|i| *count.entry(i.location).or_default() += 1);
     let (crowded, _) = count.iter().min_by_key(|(_, n)| **n).unwrap();
@@ -387,9 +390,9 @@ fn newcomers(f: &Fleet) {
     let said = f.fleet(&["place", "n1", "-c", &too_much]);
     assert_eq!(said.code, 1);
     assert!(
-        said.stdout.contains("no member for n1: impossible: no member has")
+        said.stdout.contains("cannot place n1: impossible: no member has")
             && said.stdout.contains("the most is"),
-        "no numbers: {}",
+        "the message lacks the numbers: {}",
         said.stdout
     );
     let place = |names: &[&str], config: &[&str]| -> Value {
@@ -434,7 +437,7 @@ fn newcomers(f: &Fleet) {
     let fourth = init("n5", &apart);
     assert!(fourth.code != 0 && fourth.stderr.contains("stead: no member for n5"), "{}", fourth.stderr);
 
-    // As Terraform creates them: none of them sees another.
+    // Create them concurrently, as Terraform does, so that no request sees the others.
     let at_once = ["p0", "p1", "p2"].map(|name| {
         let mut new = NewInstance::of_image(name, "stead-tiny");
         let config = [("user.stead.group", "at-once"), ("user.stead.group.strength", "strict")];
@@ -447,7 +450,7 @@ fn newcomers(f: &Fleet) {
         created.0.and(created.1).and(created.2).unwrap();
     });
     let members: BTreeSet<String> = f.places(&["p0", "p1", "p2"]).into_iter().collect();
-    assert_eq!(members.len(), 3, "the group that was created at once is together on {members:?}");
+    assert_eq!(members.len(), 3, "the concurrently created group shares a member: {members:?}");
     ["p0", "p1", "p2"].into_iter().for_each(|name| f.delete(name));
 
     assert!(f.fleet_ok(&["scriptlet", "--remove"]).starts_with("removed"));
@@ -458,7 +461,8 @@ fn newcomers(f: &Fleet) {
     }
 }
 
-/// Two members in one rack, one in another: a pair is in both. The snapshot that says so is enough for a plan.
+/// With two members in one rack and one in another, a pair is spread over both racks. An offline plan from the snapshot
+/// agrees.
 fn racks(f: &Fleet) {
     for (member, rack) in [("node1", "rack1"), ("node2", "rack1"), ("node3", "rack2")] {
         let setting = format!("user.stead.domain={rack}");
@@ -477,7 +481,7 @@ fn racks(f: &Fleet) {
     }
 }
 
-/// A window that is not now: nothing begins; one that is: all of it.
+/// Outside its window, a rebalance starts no move.
 fn windows(f: &Fleet) {
     let drain = f.w.file("drain", "drain: [node1]\n");
     let now = jiff::Zoned::now();
@@ -491,7 +495,7 @@ fn windows(f: &Fleet) {
         "{}",
         said.stdout
     );
-    // Waiting, it can be stopped, and has begun nothing.
+    // A waiting rebalance can be interrupted and has moved nothing.
     let mut child =
         f.w.command(&f.arguments(&rebalance)).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
@@ -505,14 +509,14 @@ fn windows(f: &Fleet) {
     f.assert_whole();
 }
 
-/// Policies that empty one member each: there is always something to move.
+/// Writes one drain policy per member, so that there is always something to move.
 fn drains(f: &Fleet) -> [String; 3] {
     [1, 2, 3].map(|n| f.w.file(&format!("drain{n}"), &format!("drain: [node{n}]\n")))
 }
 
 const KILLS_OF_A_DRAIN: usize = 3;
 
-/// What is killed is gone on with by the next run: no instance is lost, there twice, or left stopped.
+/// After a killed run and its successor, no instance is lost, duplicated or left stopped.
 fn killed_runs(f: &Fleet) {
     let drains = drains(f);
     let mut random = Random::new();
@@ -525,7 +529,7 @@ fn killed_runs(f: &Fleet) {
         drained += 1;
         assert!(drained < kills + 30, "{landed} kills in {drained} drains, {unfinished} in a move");
         let drain = &drains[drained as usize % 3];
-        // A run that continues a killed one is killed, too.
+        // Also kill the runs that resume a killed one.
         let mut after = Vec::new();
         while after.len() < KILLS_OF_A_DRAIN {
             let at_once = ["1", "2", "3"][random.below(3) as usize];
@@ -537,7 +541,7 @@ fn killed_runs(f: &Fleet) {
             after.push(time);
         }
         if after.is_empty() {
-            // It takes less by now than when the machine had more to do.
+            // The run finished before the kill, so the machine is faster than when it was measured.
             takes /= 2;
             continue;
         }
@@ -550,35 +554,35 @@ fn killed_runs(f: &Fleet) {
             began.elapsed()
         );
         takes = takes.max(began.elapsed());
-        unfinished += u32::from(said.stderr.contains("continuing to move"));
+        unfinished += u32::from(said.stderr.contains("resuming the move of"));
         f.assert_whole();
         assert_eq!(moves(&f.planned(&["--policy", drain])).len(), 0, "killed after {after:?}");
     }
-    println!("{landed} kills in {drained} drains, of which {unfinished} went on in the middle of a move");
+    println!("{landed} kills in {drained} drains, of which {unfinished} resumed a move");
 }
 
-/// A move of so much takes a second or more, the copy being in its middle.
+/// Moving the large instance takes at least a second, so this lands in the middle of the copy.
 const INTO_THE_MOVE: Duration = Duration::from_millis(600);
 
-/// The daemon of each member that has to do with a move, and of the one that is asked, ends while it runs and is started
-/// again: that is told, waited for, and gone on with.
+/// Restarts the daemon of the target, the source and the entry member during a move. The run must report the outage,
+/// wait and resume.
 fn restarted_daemons(f: &Fleet) {
-    // Large enough for the middle to be hit.
+    // Make the instance large enough that a restart lands in the middle of its copy.
     let fill = ["exec", "c5", "--", "sh", "-c", "head -c 200000000 /dev/urandom > /root/large"];
     let filled = f.stock(&fill).unwrap();
     assert_eq!(filled.code, 0, "{}", filled.stderr);
     let drains = drains(f);
     let mut told = 0;
-    // Only stopped, not killed, where an instance may be coming in: Incus keeps the record of a volume that never came, and
-    // takes no other of that name (docs/fleet.md).
+    // Stop a daemon that may be receiving the instance gracefully. After a kill, Incus keeps the record of the
+    // incomplete volume and rejects the instance from then on (docs/fleet-moves.md).
     for (role, how) in [("to", "TERM"), ("from", "KILL"), ("asked", "TERM")] {
         let at = f.places(&["c5"]).remove(0);
         let n: usize = at.trim_start_matches("node").parse().unwrap();
         let drain = &drains[n - 1];
-        // A heartbeat that a restart has swallowed is missed 20 s after the one before: the member is offline for a moment then.
+        // A member that missed a heartbeat during a restart is briefly offline 20 s later.
         let mut plan = f.planned(&["--policy", drain]);
         while !moves(&plan).iter().any(|m| m["instance"]["name"] == "c5") {
-            assert!(plan.to_string().contains("offline"), "c5 does not leave: {plan}");
+            assert!(plan.to_string().contains("offline"), "the plan does not move c5: {plan}");
             f.await_members();
             plan = f.planned(&["--policy", drain]);
         }
@@ -602,7 +606,7 @@ fn restarted_daemons(f: &Fleet) {
                 break (child, stderr, lines);
             }
             let out = said(child.wait_with_output().unwrap());
-            assert!(out.stdout.contains("is offline"), "c5 is not moved: {stderr:?}\n{out:?}");
+            assert!(out.stdout.contains("is offline"), "c5 was not moved: {stderr:?}\n{out:?}");
             f.await_members();
         };
         std::thread::sleep(INTO_THE_MOVE);
@@ -610,13 +614,13 @@ fn restarted_daemons(f: &Fleet) {
         stderr.extend(lines);
         let (out, stderr) = (said(child.wait_with_output().unwrap()), stderr.join("\n"));
         println!("{role} ({victim}), {how}, {:?}:\n{stderr}\n{}", began.elapsed(), out.stdout);
-        // The one that is asked (node1) is asked again without a word.
+        // Requests to the entry member (node1) are retried silently.
         told += u32::from(stderr.contains("waiting for the server"));
-        assert_eq!(out.code, 0, "the daemon of {victim} was ended by {how}");
-        // A run that needed nothing more of that member does not wait for its heartbeat.
+        assert_eq!(out.code, 0, "the run failed after the daemon of {victim} got SIG{how}");
+        // A run that no longer needs the member does not wait for its heartbeat.
         f.await_members();
         assert_eq!(f.places(&["c5"]), [planned["to"].as_str().unwrap()]);
         f.assert_whole();
     }
-    assert!(told > 0, "no daemon was ended in the middle of a move");
+    assert!(told > 0, "no daemon restart landed in the middle of a move");
 }

@@ -1,5 +1,5 @@
-//! `stead fleet channel` on real clusters: instances are made from a channel, which goes forward and back; they are
-//! rebuilt, and another cluster gets the same images.
+//! Tests of `stead fleet channel` on real clusters: setting, promoting and rolling back channels, rebuilding instances,
+//! and syncing to another cluster.
 
 use crate::{
     common::Said,
@@ -39,7 +39,7 @@ impl Fleet {
         assert_eq!(said.code, 0, "{args:?}: {}", said.stderr);
         said.stdout
     }
-    /// What the instances that follow a channel have, by name.
+    /// Returns the name and lag of each instance that follows a channel.
     fn lags(&self) -> Vec<(String, Value)> {
         let status: Value = serde_json::from_str(&self.channel_ok(&["status", "--json"])).unwrap();
         let followers = status["followers"].as_array().unwrap();
@@ -79,10 +79,10 @@ fn forward_and_back(f: &Fleet) {
     f.channel_ok(&["rollback", STABLE]);
     assert_eq!((f.target(&f.client, STABLE), f.lags()), (old, all("none".into())));
     let said = f.channel(&["rollback", STABLE], f.name);
-    assert!(said.code == 2 && said.stderr.contains("no former version"), "{said:?}");
+    assert!(said.code == 2 && said.stderr.contains("no previous version"), "{said:?}");
     f.channel_ok(&["promote", "tiny/testing", STABLE]);
     let said = f.channel(&["set", STABLE, "nosuch"], f.name);
-    assert!(said.code == 2 && said.stderr.contains("there is no image nosuch"), "{said:?}");
+    assert!(said.code == 2 && said.stderr.contains("image nosuch not found"), "{said:?}");
 }
 
 fn rebuild(f: &Fleet) {
@@ -91,12 +91,12 @@ fn rebuild(f: &Fleet) {
     assert!(said.code == 2 && said.stderr.contains("its root disk may hold data"), "{said:?}");
     let said = f.channel_ok(&["rebuild", STABLE]);
     assert!(
-        said.contains("c1 stays: its root disk may hold data") && said.contains("1 rebuilt, 0 left"),
+        said.contains("c1 is skipped: its root disk may hold data") && said.contains("1 rebuilt, 0 remaining"),
         "{said}"
     );
     let all = f.instances();
     let now = |name: &str| all.iter().find(|i| i.name == name).unwrap();
-    assert_eq!(all.len(), 2, "a copy is left");
+    assert_eq!(all.len(), 2, "a copy was left behind");
     let c2 = now("c2");
     assert_eq!((c2.status.as_str(), c2.location.as_str()), ("Running", "node2"));
     assert!(c2.config["volatile.base_image"] == image && now("c1").config["volatile.base_image"] != image);
@@ -117,10 +117,10 @@ fn bad_image(f: &Fleet) {
     let before = c2();
     f.channel_ok(&["set", STABLE, &bad]);
     let said = f.channel(&["rebuild", STABLE], f.name);
-    assert!(said.code == 1 && said.stderr.contains("no test instance can be created"), "{said:?}");
+    assert!(said.code == 1 && said.stderr.contains("cannot create a test instance"), "{said:?}");
     assert_eq!((c2().state.unwrap().pid, f.instances().len()), (before.state.as_ref().unwrap().pid, 2));
 
-    // The state of a run that was killed while the engine's rebuild failed.
+    // Recreate the state of a run that was killed while the engine's rebuild failed.
     let from = &before.config["volatile.base_image"];
     let note = serde_json::json!({ "from": from, "channel": STABLE, "ran": true, "had_address": false, "copied": true });
     incus(&["stop", "--force", "c2"]);
@@ -148,14 +148,14 @@ fn another_cluster(f: &Fleet) {
     let yaml = format!("name: {other}\nimage: incus-node\nnodes: 1\nmachine: {{ backend: namespace }}\n");
     f.w.ok(&["up", &f.w.file(other, &yaml)]);
     let client = engine::client(&f.w, other);
-    for moved in ["2 moved, 0 as they were", "0 moved, 2 as they were"] {
+    for moved in ["2 updated, 0 unchanged", "0 updated, 2 unchanged"] {
         let said = f.channel(&["sync", "--from", f.name], other);
         assert!(said.code == 0 && said.stdout.contains(moved), "{said:?}");
     }
     for channel in [STABLE, "tiny/testing"] {
         assert_eq!(f.target(&client, channel), f.target(&f.client, channel));
     }
-    // It is whole: an instance runs from it.
+    // The copied image is complete: an instance can start from it.
     f.runtime.block_on(async {
         client.create_instance(PROJECT, None, &NewInstance::of_image("c1", STABLE)).await.unwrap();
         client.set_instance_state(PROJECT, "c1", StateAction::Start, SOON).await.unwrap();

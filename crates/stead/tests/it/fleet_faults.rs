@@ -1,5 +1,5 @@
-//! Faults in the middle of `stead fleet` on real clusters: the tool is killed, a link is cut, a pool fills up, a daemon dies. No instance
-//! is lost, duplicated or left stopped. All of it is a part of `make faults`.
+//! Fault injection during `stead fleet` commands on real clusters: kills, cut links, full pools and daemon crashes. No
+//! instance may be lost, duplicated or left stopped.
 
 use crate::{
     common::{Said, faults::Random, said},
@@ -25,9 +25,9 @@ use stead_testkit::{
 
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 const POOL: &str = "/var/lib/incus/storage-pools/default";
-/// How long a cluster may take to notice a fault, or its end, on a busy machine.
+/// Time allowed for a cluster on a busy machine to detect a fault or its recovery.
 const NOTICED: Duration = Duration::from_secs(300);
-/// How often an upgrade is killed.
+/// Number of times the upgrade is killed.
 const KILLS: u32 = 50;
 
 fn up(test: &str, name: &'static str, network: u8) -> Option<Fleet> {
@@ -37,7 +37,7 @@ fn up(test: &str, name: &'static str, network: u8) -> Option<Fleet> {
     Fleet::with_disks(test, name, "incus-node", network, DISKS)
 }
 
-/// Runs a script in an instance; its output.
+/// Runs a script in an instance and returns its output.
 fn inside(f: &Fleet, name: &str, script: &str) -> String {
     let command = Command::new(["sh", "-ec", script]);
     let done = f.runtime.block_on(f.client.exec_to_end(PROJECT, name, &command, b"", 1 << 16, SOON)).unwrap();
@@ -45,7 +45,7 @@ fn inside(f: &Fleet, name: &str, script: &str) -> String {
     String::from_utf8(done.stdout).unwrap()
 }
 
-/// These instances run, there are no others, and each has one volume, on its member.
+/// Asserts that exactly these instances exist, that they run, and that each has one volume, on its own member.
 #[track_caller]
 fn only(f: &Fleet, names: &[&str]) {
     let mut all: Vec<_> = f.instances().into_iter().map(|i| (i.name, i.location, i.status)).collect();
@@ -73,15 +73,15 @@ fn a_move_survives_links_pools_and_daemons() {
     parts.run("a pool that fills up", || in_the_middle(&f, |_, to| fill(&f, to)));
     parts.run("the target's daemon is killed", || in_the_middle(&f, |_, to| kill(to)));
     parts.run("the source's daemon is killed", || in_the_middle(&f, |from, _| kill(from)));
-    parts.run("the asked daemon is killed", || in_the_middle(&f, |_, _| kill("node1")));
+    parts.run("the entry member's daemon is killed", || in_the_middle(&f, |_, _| kill("node1")));
     parts.run("a link is cut", || in_the_middle(&f, |_, to| cut(&f, to)));
     parts.run("snapshots and backups", || snapshots_and_backups(&f));
-    parts.run("a pool of directories", || not_frozen(&f));
+    parts.run("a dir pool", || not_frozen(&f));
     parts.end();
     f.w.down(f.name);
 }
 
-/// The member of `big`, the other one of node2 and node3, and a policy that moves it there.
+/// Returns the member of `big`, its next target among node2 and node3, and a policy that moves it there.
 fn next_move(f: &Fleet) -> (String, &'static str, String) {
     let from = f.places(&["big"]).remove(0);
     let to = if from == "node2" { "node3" } else { "node2" };
@@ -89,7 +89,7 @@ fn next_move(f: &Fleet) -> (String, &'static str, String) {
     (from, to, policy)
 }
 
-/// Takes all space of a member's pool.
+/// Fills a member's pool completely.
 fn fill(f: &Fleet, member: &str) {
     let script = format!(
         "n=0; for size in 256M 16M 1M 64K; do while fallocate -l $size {POOL}/fill$((n+=1)); do :; done; done; sync -f {POOL}"
@@ -101,7 +101,7 @@ fn unfill(f: &Fleet, member: &str) {
     f.w.exec(f.name, member, &["sh", "-c", &format!("rm -f {POOL}/fill*; sync -f {POOL}")]);
 }
 
-/// Cuts a member off until the others have given it up.
+/// Disconnects a member and waits until the cluster marks it offline.
 fn cut(f: &Fleet, member: &str) {
     f.w.ok(&["net", "fault", f.name, &format!("{member}:lan"), "--down"]);
     within(NOTICED, "the member is offline", || {
@@ -120,16 +120,16 @@ fn full_pool(f: &Fleet) {
     assert!(said.code == 1 && said.stderr.contains("No space left on device"), "{said:?}");
     only(f, &["big"]);
     f.runs_at("big", &from);
-    assert_eq!(pid(), before, "stopped in vain");
+    assert_eq!(pid(), before, "the instance was stopped needlessly");
 }
 
-/// A fault, given the source and the target, hits a move while its target receives the instance. The instance runs when that command has
-/// ended; after `repair` the same command moves it.
+/// Injects `fault(source, target)` while the target receives the instance. The instance must be running afterwards, and
+/// after `repair` the same command must move it.
 fn in_the_middle(f: &Fleet, fault: impl FnOnce(&str, &str)) {
     f.await_members();
     let (from, to, policy) = next_move(f);
     let rebalance = ["rebalance", "--policy", &policy];
-    // The copy takes half a minute then.
+    // Throttle the link so that the copy takes about 30 s.
     f.w.ok(&["net", "fault", f.name, &format!("{to}:lan"), "--rate", "8mbit"]);
     let mut command = f.w.command(&[&["fleet"], &rebalance[..], &["--cluster", f.name]].concat());
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -150,7 +150,7 @@ fn in_the_middle(f: &Fleet, fault: impl FnOnce(&str, &str)) {
     f.is_clean();
 }
 
-/// Snapshots move with their instance; an instance with a backup is not stopped, and keeps it.
+/// Snapshots move with their instance. An instance with a backup is neither stopped nor moved.
 fn snapshots_and_backups(f: &Fleet) {
     let incus = |args: &[&str]| f.w.exec(f.name, "node1", &[&["incus"], args].concat());
     let now = || f.runtime.block_on(f.client.instance_full(PROJECT, "big")).unwrap();
@@ -173,7 +173,8 @@ fn snapshots_and_backups(f: &Fleet) {
     assert_eq!((now().state.unwrap().pid, now().backups.unwrap().len()), (pid, 1));
 }
 
-/// An instance in a pool without snapshots is stopped for its copy, which is reported: a copy while it runs would freeze it.
+/// An instance in a `dir` pool is stopped before it is copied, because a live copy would freeze it. The reason is
+/// reported.
 fn not_frozen(f: &Fleet) {
     f.delete("big");
     let incus = |args: &[&str]| f.w.exec(f.name, "node1", &[&["incus"], args].concat());
@@ -201,7 +202,7 @@ fn an_upgrade_of_hosts_survives_kills() {
     let mut random = Random::new();
     let (mut kills, mut upgrades) = (0, 0);
     while kills < KILLS {
-        // Counted in lines, so that a busy machine makes as much progress as an idle one.
+        // Time the kill by output lines, so that a busy machine makes as much progress as an idle one.
         let mut child = f.w.command(&upgrade).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
         let mut printed: Vec<String> = lines.by_ref().take(random.below(7) as usize).collect();
@@ -220,7 +221,7 @@ fn an_upgrade_of_hosts_survives_kills() {
         upgrades += 1;
         only(&f, &["a", "b", "c"]);
         assert_eq!(f.places(&["a", "b", "c"]), NODES);
-        // /run is new after a boot.
+        // A reboot empties /run.
         for node in NODES {
             f.w.exec(f.name, node, &["test", "!", "-e", "/run/upgraded"]);
         }
@@ -237,10 +238,10 @@ fn hosts_and_engines_are_upgraded_in_every_way() {
     trusted(&f, &["incus", "config", "trust", "add"]);
     f.create("web", "node2", &[]);
     let mut parts = Parts::new();
-    parts.run("little room", || little_room(&f));
+    parts.run("low key quota", || little_room(&f));
     parts.run("a refused setting", || refused_setting(&f));
     parts.run("a second operator", || second_operator(&f));
-    parts.run("a foreign host", || foreign_host(&f));
+    parts.run("hosts reached by a shell", || foreign_host(&f));
     if f.w.stead(&["image", "show", "incus7-node"]).code == 0 {
         parts.run("an engine by commands", || by_commands(&f));
     } else {
@@ -250,7 +251,7 @@ fn hosts_and_engines_are_upgraded_in_every_way() {
     f.w.down(f.name);
 }
 
-/// `up` and `doctor` say that the kernel's default limit leaves little room for containers.
+/// `up` and `doctor` warn that the kernel's default key quota limits the number of containers.
 fn little_room(f: &Fleet) {
     if fs::read_to_string("/proc/sys/kernel/keys/maxkeys").unwrap().trim() != "200" {
         return skipped("little room", "this host has raised kernel.keys.maxkeys");
@@ -263,7 +264,7 @@ fn little_room(f: &Fleet) {
     f.w.down("fl-room");
 }
 
-/// A change of the server's settings that fails, as that of the lock does while a member starts, leaves the others as they are.
+/// A failed configuration change, like writing the lock while a member is starting, leaves the other settings intact.
 fn refused_setting(f: &Fleet) {
     let all = || NODES.map(|node| f.runtime.block_on(f.client.server_of(node)).unwrap().config);
     let before = all();
@@ -285,7 +286,8 @@ fn next_image(f: &Fleet) {
     f.w.ok(&["image", "build", &f.w.file("incus-next", &recipe)]);
 }
 
-/// While one operator has a member boot an image, another one with another state directory can neither move nor repair anything.
+/// While one operator upgrades a member, a second operator with another state directory can neither move nor repair
+/// anything.
 fn second_operator(f: &Fleet) {
     let (other, log) = (f.w.state.join("other"), f.w.state.join("other.log"));
     let hook = format!(
@@ -307,7 +309,8 @@ fn second_operator(f: &Fleet) {
     f.is_clean();
 }
 
-/// The cluster as a remote, with a program in the place of ssh. Nodes in namespaces have neither `reboot` nor a boot id of their own.
+/// Upgrades the cluster as a remote, with a script in place of ssh. The script emulates `reboot` and the boot ID, which
+/// namespace nodes lack.
 fn foreign_host(f: &Fleet) {
     let stead = format!("{} --state-dir {}", env!("CARGO_BIN_EXE_stead"), f.w.state.display());
     let script = format!(
@@ -327,13 +330,14 @@ fn foreign_host(f: &Fleet) {
     f.w.exec(f.name, "node2", &["sh", "-c", "mkdir -p /boot; touch /boot/vmlinuz-99.0 /run/before"]);
     let said = f.w.stead(&[&upgrade[..], &["--only-needed"]].concat());
     println!("{}{}", said.stderr, said.stdout);
-    assert_eq!((said.code, said.stdout.as_str()), (0, "1 upgraded, 0 left\n"));
+    assert_eq!((said.code, said.stdout.as_str()), (0, "1 upgraded, 0 remaining\n"));
     f.w.exec(f.name, "node2", &["test", "!", "-e", "/run/before"]);
     f.runs_at("web", "node2");
     f.is_clean();
 }
 
-/// Commands unpack Incus 7 on the members and restart the daemons, as packages do. Before that, commands that do not are refused.
+/// Upgrades to Incus 7 with commands that unpack it and restart the daemons, as a package would. First checks that
+/// ineffective commands fail.
 fn by_commands(f: &Fleet) {
     NODES.into_iter().for_each(|node| fleet_versions::download(f, node));
     let pid = || f.runtime.block_on(f.client.instance_state(PROJECT, "web")).unwrap().pid;
@@ -350,12 +354,12 @@ fn by_commands(f: &Fleet) {
     refused(&["--run", "true"], "still runs 6.");
     let program = "/usr/libexec/incus/incusd";
     let breaks = format!("mv {program} /srv/incusd; kill -KILL {DAEMON}");
-    refused(&["--run", &breaks, "--patience", "5"], "has not started with the new version");
+    refused(&["--run", &breaks, "--patience", "5"], "did not start with the new version");
     let repairs = format!("if test -e /srv/incusd; then mv /srv/incusd {program}; echo broken; fi");
     assert_eq!(NODES.map(|node| f.w.exec(f.name, node, &["sh", "-c", &repairs])).concat(), "broken\n");
-    within(NOTICED, "the cluster is well", || f.ours(&["health"]).code == 0);
+    within(NOTICED, "the cluster is healthy", || f.ours(&["health"]).code == 0);
 
-    // The daemon of the first member is not ready before the others have the new version.
+    // The first member's daemon does not become ready until the others have the new version.
     let ready = "until incus admin waitready; do sleep 1; done";
     let run = format!("{INSTALL} && kill -KILL {DAEMON} && {ready}");
     let said = f.ours(&["upgrade-engine", "--anew", "--stage", UNPACK, "--run", &run]);

@@ -1,6 +1,6 @@
-//! `stead fleet sysctl` on a real cluster: nodes in namespaces keep their host's kernel as it is, and whoever cannot
-//! have what they need there is not placed; hosts with a kernel of their own are given what is needed, and it is
-//! taken back.
+//! Tests of `stead fleet sysctl` on a real cluster. Namespace nodes never change their host's kernel, and instances
+//! that need more are not placed on them. Hosts with their own kernel get the required values, which are later
+//! reverted.
 
 use crate::{
     common::{Said, World},
@@ -28,8 +28,8 @@ fn instances_have_the_kernel_that_they_need() {
     };
     f.create("c1", "node1", &[]);
     let mut parts = Parts::new();
-    parts.run("a kernel of the host", || of_the_host(&f));
-    parts.run("kernels of their own", || of_their_own(&f));
+    parts.run("shared kernel", || of_the_host(&f));
+    parts.run("separate kernels", || of_their_own(&f));
     parts.end();
     f.w.down(f.name);
 }
@@ -59,7 +59,7 @@ fn of_the_host(f: &Fleet) {
 
     let more = (has + 1).to_string();
     let why = format!(
-        "cannot set vm.max_map_count to {more} or more: it has {has}, and its kernel is that of its host"
+        "cannot set vm.max_map_count to {more} or more: its value is {has}, and the member shares its host's kernel"
     );
     let said = f.sysctl(&["place", "n1", "-c", &format!("{MAPS}={more}")]);
     assert!(said.code == 1 && said.stdout.contains(&why), "{said:?}");
@@ -68,13 +68,13 @@ fn of_the_host(f: &Fleet) {
 
     f.set("c1", MAPS, &more);
     let said = f.sysctl(&["sysctl", "apply"]);
-    let help = format!("`sysctl -w vm.max_map_count={more}` there");
+    let help = format!("`sysctl -w vm.max_map_count={more}` on the host");
     assert!(said.code == 1 && said.stdout.contains(&help), "{said:?}");
-    assert!(said.stdout.contains("c1 on node1: vm.max_map_count is missing"), "{said:?}");
+    assert!(said.stdout.contains("c1 on node1: the requirement for vm.max_map_count is not met"), "{said:?}");
     assert_eq!(number(file), has, "the host was changed");
     let said = f.sysctl(&["plan"]);
     assert!(said.stdout.contains(&format!("c1 should not be on node1, which {why}")), "{said:?}");
-    // Whoever cannot run programs there reads it in the cluster.
+    // Clients without shell access read the limit from the member's configuration.
     let members = f.runtime.block_on(f.client.members()).unwrap();
     assert!(members.iter().all(|m| m.config["user.stead.kernel"].contains(&has.to_string())), "{members:?}");
 
@@ -84,7 +84,7 @@ fn of_the_host(f: &Fleet) {
     assert!(members.iter().all(|m| m.config.is_empty()), "{members:?}");
 }
 
-/// A host with an /etc and a System V IPC of its own, reached as by ssh.
+/// A fake host with its own /etc and System V IPC namespace.
 struct Host(Child);
 
 impl Host {
@@ -113,7 +113,7 @@ impl Drop for Host {
 }
 
 fn of_their_own(f: &Fleet) {
-    // A parameter that such a host has for itself.
+    // This sysctl is private to each IPC namespace.
     let (file, setting) = ("/proc/sys/kernel/shmmni", "user.stead.sysctl.kernel.shmmni");
     let has = number(file);
     let hosts = [Host::new(), Host::new(), Host::new()];
@@ -132,7 +132,7 @@ fn of_their_own(f: &Fleet) {
     let want = (has * 2).to_string();
     f.set("c1", setting, &want);
     let said = sysctl("plan");
-    assert_eq!(said.stdout.matches(&format!("becomes {want}")).count(), 3, "{said:?}");
+    assert_eq!(said.stdout.matches(&format!("will be {want}")).count(), 3, "{said:?}");
     assert_eq!(sysctl("status").code, 1);
     assert_eq!(sysctl("apply").code, 0);
     assert_eq!(sysctl("status").code, 0);
@@ -141,10 +141,10 @@ fn of_their_own(f: &Fleet) {
         let kept = host.run("cat /etc/sysctl.d/60-stead.conf");
         assert!(kept.ends_with(&format!("# before: {has}\nkernel.shmmni = {want}")), "{kept}");
     }
-    // Drift is seen, and mended.
+    // Drift is detected and corrected.
     hosts[1].run(&format!("echo {has} >{file}"));
     let said = sysctl("status");
-    assert!(said.code == 1 && said.stdout.matches("becomes").count() == 1, "{said:?}");
+    assert!(said.code == 1 && said.stdout.matches("will be").count() == 1, "{said:?}");
     assert_eq!(sysctl("apply").code, 0);
     assert_eq!(hosts[1].run(&format!("cat {file}")), want);
 
@@ -156,7 +156,7 @@ fn of_their_own(f: &Fleet) {
     assert_eq!(number(file), has);
 }
 
-/// A node with a kernel of its own gets a parameter and a module through its agent, and has both again after a boot.
+/// A VM node gets a sysctl and a module through its agent, and still has both after a reboot.
 #[test]
 fn a_node_in_qemu_keeps_what_instances_need() {
     let (test, name) = ("a_node_in_qemu_keeps_what_instances_need", "fl-kernel");

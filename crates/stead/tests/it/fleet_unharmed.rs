@@ -1,5 +1,5 @@
-//! No instance of a real cluster is harmed: what a stop would destroy stays, what does not start is moved back, what an
-//! evacuation stopped runs again, and what a cut move leaves behind is recognised and removed.
+//! Tests on real clusters that moves never harm an instance: ephemeral instances stay, failed starts are moved back,
+//! evacuated instances run again, and leftovers of interrupted moves are found and removed.
 
 use crate::{
     common::{Said, eventually, said},
@@ -25,7 +25,7 @@ use stead_incus::{
 };
 use stead_testkit::wait::SOON;
 
-/// What is done to a cluster, besides what [`Fleet`] does.
+/// Additional helpers for [`Fleet`].
 trait Harm {
     fn on(&self, node: &str, command: &[&str]) -> String;
     fn own(&self, args: &[&str]) -> Said;
@@ -40,7 +40,7 @@ impl Harm for Fleet {
     fn on(&self, node: &str, command: &[&str]) -> String {
         self.w.exec(self.name, node, command)
     }
-    /// `stead fleet` on this cluster as one of Stead's: programs run on its nodes by their agents.
+    /// Runs `stead fleet` with `--cluster`, so that commands reach the nodes through their agents.
     fn own(&self, args: &[&str]) -> Said {
         let said = self.w.stead(&[&["fleet"], args, &["--cluster", self.name]].concat());
         println!("fleet {args:?}: exit {}\n{}{}", said.code, said.stderr, said.stdout);
@@ -75,7 +75,7 @@ fn no_instance_of_incus_6_is_harmed() {
     ephemeral(&f);
     preflight(&f);
     moved_back_and_owed(&f);
-    // Not frozen: under version 1 of cgroups, Incus 6.0 takes a frozen container for a running one and cannot stop it.
+    // No frozen instance here: with cgroup v1, Incus 6.0 reports a frozen container as running and cannot stop it.
     evacuated(&f);
     left_over(&f, "default", &["btrfs", "subvolume", "create"]);
     f.w.down(f.name);
@@ -104,8 +104,8 @@ fn no_instance_of_lxd_5_is_harmed() {
     f.w.down(f.name);
 }
 
-/// A btrfs pool without quotas measures nothing: by the API alone a size is unknown, and a rate is refused; on the nodes `du`
-/// knows.
+/// A btrfs pool without quotas reports no usage. With only the API, the size is unknown and a bandwidth limit is
+/// refused. With shell access, `du` measures it.
 fn sizes(f: &Fleet) {
     f.create("sized", "node1", &[]);
     let drain = f.w.file("drain-sized", "drain: [node1]\n");
@@ -120,7 +120,7 @@ fn sizes(f: &Fleet) {
         println!("{}{}", said.stderr, said.stdout);
         said
     };
-    assert!(by_api(&["plan"]).stdout.contains("at least"), "the image has a size");
+    assert!(by_api(&["plan"]).stdout.contains("at least"), "the image size should be a lower bound");
     let refused = by_api(&["rebalance", "--bandwidth", "1"]);
     assert!(
         refused.code == 2 && refused.stderr.contains("the sizes of sized are unknown"),
@@ -131,22 +131,22 @@ fn sizes(f: &Fleet) {
     f.assert_at("sized", "node1", "Running");
 
     let said = f.drain("node1", &["--bandwidth", "1"]);
-    assert!(said.code == 0 && said.stderr.contains("before sized is moved"), "{}", said.stderr);
+    assert!(said.code == 0 && said.stderr.contains("before moving sized"), "{}", said.stderr);
     f.delete("sized");
 }
 
-/// A container that runs is copied first, and is the same afterwards: settings, addresses, snapshots, files.
+/// A running container is moved by copy and refresh and keeps its settings, addresses, snapshots and files.
 fn remains_itself(f: &Fleet) {
     f.create("same", "node1", &[("boot.autostart", "true"), ("user.mine", "1")]);
     let file = NewFile::File(Source::Bytes("mark".into()));
     let written = f.client.write_file(PROJECT, "same", "/root/mark", &file, Attributes::default());
     f.runtime.block_on(written).unwrap();
     let whole = |i: &Instance| {
-        // What the member or the engine's present run of it decides.
+        // These keys depend on the member or on the current boot.
         let passing = ["volatile.idmap", "volatile.last_state", "volatile.eth0.host_name"];
         let own = |key: &String| !passing.iter().any(|p| key.starts_with(p));
         let config: Config = i.config.clone().into_iter().filter(|(key, _)| own(key)).collect();
-        // The engine sends the dates of snapshots in seconds.
+        // A transfer rounds snapshot dates to seconds.
         let to_the_second = |at: &str| at.chars().take("2026-12-23T00:00:00".len()).collect::<String>();
         let snapshots = i.snapshots.iter().flatten();
         let snapshots: Vec<_> = snapshots.map(|s| (s.name.clone(), to_the_second(&s.created_at))).collect();
@@ -154,17 +154,17 @@ fn remains_itself(f: &Fleet) {
     };
     let before = whole(&f.instance("same"));
     let said = f.drain("node1", &[]);
-    assert!(said.code == 0 && !said.stderr.contains("copied while it is stopped"), "{}", said.stderr);
+    assert!(said.code == 0 && !said.stderr.contains("must be stopped before it is copied"), "{}", said.stderr);
     let now = f.instance("same");
     assert_ne!(now.location, "node1");
     assert_eq!((now.status.as_str(), whole(&now)), ("Running", before));
     let mark = f.runtime.block_on(f.client.read_file(PROJECT, "same", "/root/mark", 100)).unwrap();
     assert_eq!(mark.kind, FileKind::File("mark".into()));
     f.delete("same");
-    assert!(f.instances().is_empty(), "something is left of its move");
+    assert!(f.instances().is_empty(), "the move left a temporary instance behind");
 }
 
-/// The process that is the root of a node, seen from here.
+/// Returns the host PID of a node's init process.
 pub fn first_process(f: &Fleet, node: &str) -> String {
     let file = f.w.state.join("clusters").join(f.name).join("nodes").join(node).join("state.json");
     let state: serde_json::Value = serde_json::from_str(&fs::read_to_string(file).unwrap()).unwrap();
@@ -194,7 +194,7 @@ fn ephemeral(f: &Fleet) {
     }
     assert_ne!(f.places(&["lasting"]), ["node1"]);
     f.delete("lasting");
-    eventually("the ephemeral instances are deleted by their stop", || {
+    eventually("stopping the ephemeral instances deletes them", || {
         f.instances().iter().all(|i| !i.name.starts_with("eph"))
     });
 }
@@ -203,8 +203,7 @@ fn device(keys: &[(&str, &str)]) -> Config {
     keys.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
 }
 
-/// A custom volume on a local pool, and an interface that only the source has: nothing is stopped for a move that could not
-/// end well.
+/// An instance is not stopped if the targets lack its local custom volume or its parent interface.
 fn preflight(f: &Fleet) {
     f.runtime
         .block_on(f.client.send(&storage::create_volume(
@@ -229,13 +228,13 @@ fn preflight(f: &Fleet) {
     for why in ["has no volume data in pool default", "has no interface br7"] {
         assert!(said.stdout.contains(why), "{}", said.stdout);
     }
-    assert_eq!([pid("withdata"), pid("withnic")], before, "stopped in vain");
+    assert_eq!([pid("withdata"), pid("withnic")], before, "an instance was stopped needlessly");
     f.delete("withnic");
     f.delete("withdata");
     f.on("node1", &["ip", "link", "delete", "br7"]);
 }
 
-/// The directory of a node without which an instance with this setting does not start.
+/// An instance with the hook below starts only on a node that has this directory.
 const NEEDED: &str = "/srv/needed";
 const NEEDS: &str = "lxc.hook.pre-start = /usr/bin/test -e /srv/needed";
 
@@ -251,16 +250,16 @@ fn moved_back_and_owed(f: &Fleet) {
     );
     f.assert_at("picky", "node1", "Running");
 
-    // It does not start anywhere: every run says so, until one can start it.
+    // Now it starts nowhere. Every run reports that until one can start it.
     f.on("node1", &["rmdir", NEEDED]);
     let said = f.drain("node1", &[]);
-    assert!(said.code == 1 && said.stderr.contains("picky ran and is stopped"), "{}", said.stderr);
+    assert!(said.code == 1 && said.stderr.contains("picky was running and is now stopped"), "{}", said.stderr);
     f.assert_at("picky", "node1", "Stopped");
     let said = f.own(&["rebalance"]);
-    assert!(said.code == 1 && said.stderr.contains("is still stopped"), "{}", said.stderr);
+    assert!(said.code == 1 && said.stderr.contains("still cannot be started"), "{}", said.stderr);
     f.on("node1", &["mkdir", "-p", NEEDED]);
     let said = f.own(&["rebalance"]);
-    assert!(said.code == 0 && said.stderr.contains("which was left stopped, runs"), "{}", said.stderr);
+    assert!(said.code == 0 && said.stderr.contains("had been left stopped and is running again"), "{}", said.stderr);
     f.assert_at("picky", "node1", "Running");
     f.delete("picky");
 }
@@ -299,11 +298,11 @@ fn evacuated(f: &Fleet) {
     }
 }
 
-/// What a move leaves whose link was cut: a row of the database, something on the disk, or both.
+/// Simulates the leftovers of a move whose link was cut: a database row on one member and a volume on another's disk.
 fn left_over(f: &Fleet, pool: &str, make: &[&str]) {
     let lxd = f.client.dialect() == stead_incus::Dialect::Lxd;
     let sql: &[&str] = if lxd { &["lxd", "sql", "global"] } else { &["incus", "admin", "sql", "global"] };
-    // Its program for SQL does not wait while another member writes.
+    // The SQL command does not retry while another member is writing.
     let query = |text: &str| {
         let command = [&["exec", "-T", f.name, "node1", "--"], sql, &[text]].concat();
         eventually("the database is not locked", || f.w.stead(&command).code == 0);
@@ -312,7 +311,7 @@ fn left_over(f: &Fleet, pool: &str, make: &[&str]) {
     new.devices.insert("root".into(), device(&[("type", "disk"), ("path", "/"), ("pool", pool)]));
     f.runtime.block_on(f.client.create_instance(PROJECT, Some("node1"), &new)).unwrap();
     f.set("torn", StateAction::Start);
-    // As the row of its own volume, on another member.
+    // Copy the row of the instance's own volume to another member.
     let columns = "name, storage_pool_id, type, description, project_id, content_type";
     query(&format!(
         "INSERT INTO storage_volumes ({columns}, node_id) SELECT {columns}, (SELECT id FROM nodes WHERE name='node2') \
@@ -321,7 +320,7 @@ fn left_over(f: &Fleet, pool: &str, make: &[&str]) {
     let path = format!("{}/storage-pools/{pool}/containers/torn", f.client.dialect().facts().directory);
     f.on("node3", &[make, &[&path]].concat());
 
-    // node2 is known to have one; node3 is tried once, and then nothing is stopped in vain.
+    // The leftover on node2 is known. node3 is tried once, and after that the instance is not stopped again.
     let said = f.drain("node1", &[]);
     let left = format!("has a left-over volume of its name in pool {pool}");
     assert!(said.stdout.contains(&left), "{}", said.stdout);
@@ -329,7 +328,7 @@ fn left_over(f: &Fleet, pool: &str, make: &[&str]) {
     let pid = f.instance("torn").state.unwrap().pid;
     let said = f.drain("node1", &[]);
     assert!(said.stdout.contains("node2, node3: has a left-over volume"), "{}", said.stdout);
-    assert_eq!(f.instance("torn").state.unwrap().pid, pid, "stopped in vain");
+    assert_eq!(f.instance("torn").state.unwrap().pid, pid, "the instance was stopped needlessly");
 
     let said = f.own(&["repair", "--dry-run"]);
     assert!(said.code == 0 && said.stdout.contains("DELETE FROM storage_volumes"), "{}", said.stdout);
@@ -341,10 +340,10 @@ fn left_over(f: &Fleet, pool: &str, make: &[&str]) {
         "{}",
         said.stdout
     );
-    assert!(f.own(&["repair"]).stdout.contains("nothing is left over"));
+    assert!(f.own(&["repair"]).stdout.contains("no leftovers found"));
     assert!(
         f.w.stead(&["exec", f.name, "node3", "--", "test", "-e", &path]).code != 0,
-        "it is still on the disk"
+        "the leftover is still on disk"
     );
     assert_eq!(f.drain("node1", &[]).code, 0);
     let at = f.places(&["torn"]).remove(0);
@@ -357,7 +356,7 @@ fn left_over(f: &Fleet, pool: &str, make: &[&str]) {
     f.delete("torn");
 }
 
-/// What a daemon leaves that is killed while it receives a volume. A copy that the present daemon has begun stays.
+/// `repair` removes the transfer directory of a killed daemon, but not one that the running daemon created.
 fn copy_cut_short(f: &Fleet) {
     let folder = "/var/lib/incus/storage-pools/default/containers";
     let (left, busy) = (format!("{folder}/migration.4711"), format!("{folder}/migration.4712"));
@@ -372,16 +371,16 @@ fn copy_cut_short(f: &Fleet) {
     let said = f.own(&["repair"]);
     assert!(said.code == 0 && said.stdout.ends_with("removed from node3\n"), "{}", said.stdout);
     assert_eq!(f.on("node3", &["sh", "-c", &format!("ls -d {folder}/migration.*")]).trim(), busy);
-    assert!(f.own(&["repair"]).stdout.contains("nothing is left over"));
+    assert!(f.own(&["repair"]).stdout.contains("no leftovers found"));
     for subvolume in ["/.migration-send/inner", "/.migration-send"] {
         f.on("node3", &["btrfs", "subvolume", "delete", &format!("{busy}{subvolume}")]);
     }
     f.on("node3", &["rmdir", &busy]);
 }
 
-/// Members that are gone are named: one is planned round, and without a majority it is said what is missing.
+/// A plan avoids one dead member and names it. With two dead members, the error explains the lost quorum.
 fn offline(f: &Fleet) {
-    // As from another machine in the members' network.
+    // Run as if from another machine on the members' network.
     let within = |args: &[&str], input: &str| {
         let stead = f.w.command(&[&["fleet"], args].concat());
         let mut command = Command::new("nsenter");
@@ -422,7 +421,7 @@ fn offline(f: &Fleet) {
     let why =
         "of the 3 members that hold its database 1 answers, and 2 are needed; node2, node3 do not answer";
     assert!(lost.code == 1 && lost.stderr.contains(why), "{}", lost.stderr);
-    // As one of Stead's clusters, whose nodes are known without its engine.
+    // With `--cluster`, the nodes are known from the cluster file.
     for lost in [f.own(&["plan"]), f.w.stead(&["env", f.name])] {
         assert!(lost.code == 1 && lost.stderr.contains(why), "{}", lost.stderr);
     }

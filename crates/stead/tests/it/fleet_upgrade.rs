@@ -1,5 +1,5 @@
-//! `stead fleet health`, `evacuate`, `restore` and `upgrade` on real clusters: a dead member is told apart from a lost quorum, an
-//! instance goes and comes home, and all members are rebooted while it answers.
+//! Tests of `stead fleet health`, `evacuate`, `restore` and `upgrade` on real clusters: a dead member is distinguished
+//! from a lost quorum, instances leave and return, and an instance stays available while all members reboot.
 
 use crate::{
     common::{
@@ -26,14 +26,14 @@ use stead_testkit::{
     wait::{SOON, within},
 };
 
-/// How long a member's turn may take on a busy machine: seconds on an idle one.
+/// Timeout for one member's upgrade on a busy machine. It takes seconds on an idle one.
 const TURN: Duration = Duration::from_secs(300);
 
-/// What members keep over a reboot.
+/// Disks that let members keep their state across a reboot.
 pub const DISKS: &str = "[{name: pool, size: 4GiB, role: storage}, {name: data, size: 1GiB, role: data}]";
 
 impl Fleet {
-    /// `stead fleet` on this cluster as one of Stead's.
+    /// Runs `stead fleet` with `--cluster`.
     pub fn ours(&self, args: &[&str]) -> Said {
         let began = Instant::now();
         let said = self.w.stead(&[&["fleet"], args, &["--cluster", self.name]].concat());
@@ -50,7 +50,7 @@ impl Fleet {
         let said = self.ours(&["health", "--json"]);
         (said.code, serde_json::from_str(&said.stdout).unwrap())
     }
-    /// Ends a node's machine as a power failure does.
+    /// Kills a node's machine, like a power failure.
     pub fn cut_power(&self, node: &str) {
         let file = self.w.state.join("clusters").join(self.name).join("nodes").join(node).join("state.json");
         let state: Value = serde_json::from_str(&fs::read_to_string(file).unwrap()).unwrap();
@@ -65,7 +65,7 @@ impl Fleet {
         let now = self.runtime.block_on(self.client.instance(PROJECT, name)).unwrap().value;
         assert_eq!((now.location.as_str(), now.status.as_str()), (member, "Running"), "{name}");
     }
-    /// Neither a lock nor a note is left, and nobody's scheduler is closed.
+    /// Asserts that no lock or evacuation record remains and that all members are online.
     #[track_caller]
     pub fn is_clean(&self) {
         let server = self.runtime.block_on(self.client.server()).unwrap().value;
@@ -76,7 +76,7 @@ impl Fleet {
     }
 }
 
-/// Why members are not lost for good here.
+/// The reason for skipping the recovery part.
 const RECOVERED: &str = "`make faults` runs it: two members are lost for good, and made anew";
 
 #[test]
@@ -84,13 +84,13 @@ fn a_cluster_of_incus_6_is_upgraded_while_it_works() {
     let test = "a_cluster_of_incus_6_is_upgraded_while_it_works";
     let Some(f) = Fleet::with_disks(test, "fl-up", "incus-node", 93, DISKS) else { return };
     let mut parts = Parts::new();
-    parts.run("well", || well(&f));
-    parts.run("there and back", || there_and_back(&f));
+    parts.run("healthy", || well(&f));
+    parts.run("evacuate and restore", || there_and_back(&f));
     parts.run("killed evacuations", || killed_evacuations(&f));
     parts.run("two operators", || two_operators(&f));
     parts.run("upgrade", || upgraded(&f));
     parts.run("another version", || fleet_versions::another_version(&f));
-    parts.run("trusted by it", || trusted(&f, &["incus", "config", "trust", "add"]));
+    parts.run("trust", || trusted(&f, &["incus", "config", "trust", "add"]));
     if has_time() {
         parts.run("recovered", || fleet_versions::recovered(&f, "incus", "node1", "next"));
     } else {
@@ -106,8 +106,8 @@ fn a_member_of_lxd_5_is_evacuated_and_restored() {
     let test = "a_member_of_lxd_5_is_evacuated_and_restored";
     let Some(f) = Fleet::with_disks(test, "fl-uplxd", "lxd-node", 92, DISKS) else { return };
     let mut parts = Parts::new();
-    parts.run("well", || well(&f));
-    parts.run("there and back", || there_and_back(&f));
+    parts.run("healthy", || well(&f));
+    parts.run("evacuate and restore", || there_and_back(&f));
     if has_time() {
         parts.run("recovered", || fleet_versions::recovered(&f, "lxc", "node2", f.name));
     } else {
@@ -138,7 +138,7 @@ fn well(f: &Fleet) {
     assert!(metrics.contains("stead_fleet_member_up{member=\"node2\"} 1"), "{metrics}");
 }
 
-/// All that runs leaves by the rules, the engine knows, and all of it returns.
+/// An evacuation moves or stops every running instance and marks the member. A restore brings them all back.
 fn there_and_back(f: &Fleet) {
     for name in ["web", "db"] {
         f.create(name, "node2", &[("limits.memory", "256MiB")]);
@@ -153,7 +153,7 @@ fn there_and_back(f: &Fleet) {
     let places = f.places(&["web", "db", "cache"]);
     assert!(places[0] != "node2" && places[1] != "node2" && places[2] == "node2", "{places:?}");
     f.runs_at("web", &places[0]);
-    assert_eq!(f.ours(&["evacuate", "node2"]).code, 0, "it is evacuated already");
+    assert_eq!(f.ours(&["evacuate", "node2"]).code, 0, "evacuating again should succeed");
     assert_eq!(f.ours(&["restore", "node2"]).code, 0);
     for name in ["web", "db", "cache"] {
         f.runs_at(name, "node2");
@@ -173,7 +173,7 @@ fn there_and_back(f: &Fleet) {
     eventually("the ephemeral instance is gone", || f.instances().is_empty());
 }
 
-/// Killed at random moments, both verbs are gone on with.
+/// `evacuate` and `restore` resume after being killed at random points.
 fn killed_evacuations(f: &Fleet) {
     for name in ["a", "b"] {
         f.create(name, "node2", &[]);
@@ -183,7 +183,7 @@ fn killed_evacuations(f: &Fleet) {
     for verb in ["evacuate", "restore"].into_iter().cycle().take(2 * often(3, 20) as usize) {
         let run = ["fleet", verb, "node2", "--cluster", f.name];
         landed += u32::from(killed(&f.w, &run, Duration::from_millis(300 + random.below(latest_ms))));
-        // Ever sooner until one lands: on an idle machine a run is short.
+        // Kill earlier and earlier until a kill lands, because a run is short on an idle machine.
         latest_ms = if landed == 0 { latest_ms / 4 + 1 } else { 3000 };
         assert_eq!(f.ours(&[verb, "node2"]).code, 0);
         let away = f.places(&["a", "b"]).iter().all(|at| at != "node2");
@@ -198,7 +198,7 @@ fn killed_evacuations(f: &Fleet) {
     f.delete("b");
 }
 
-/// Whoever holds the lock is named, and nobody else begins.
+/// A held lock blocks other operators, and the error names its holder.
 fn two_operators(f: &Fleet) {
     let other = r#"{"by":"ann@ops2","doing":"upgrade","since":"2026-11-01T10:00:00Z","id":"another"}"#;
     let lock = |value: &str| {
@@ -209,7 +209,7 @@ fn two_operators(f: &Fleet) {
     lock(other);
     for work in [&["evacuate", "node2"][..], &["rebalance"]] {
         let said = f.ours(work);
-        let why = "ann@ops2 has been working on this cluster";
+        let why = "the cluster is locked by ann@ops2";
         assert!(said.code == 1 && said.stderr.contains(why), "{}", said.stderr);
     }
     assert_eq!(f.member_status("node2"), "Online");
@@ -218,7 +218,7 @@ fn two_operators(f: &Fleet) {
     f.is_clean();
 }
 
-/// Ends the questions when it is dropped, also by a failure: the scope waits for them.
+/// Stops the polling thread on drop, so that a panic does not leave the thread scope waiting forever.
 struct Asking<'a>(&'a AtomicBool);
 
 impl Drop for Asking<'_> {
@@ -227,7 +227,7 @@ impl Drop for Asking<'_> {
     }
 }
 
-/// All members reboot, one after the other, while one instance answers; the run is killed in the middle, and gone on with.
+/// Reboots all members in turn while one instance stays available. The run is killed in the middle and resumed.
 fn upgraded(f: &Fleet) {
     f.create("web", "node2", &[]);
     let planned = f.ours(&["upgrade", "--reboot", "--dry-run"]);
@@ -246,7 +246,7 @@ fn upgraded(f: &Fleet) {
         &after,
     ];
 
-    // The instance is asked all the time, by a command in it: where it answers, and for how long it does not.
+    // Poll the instance with a command, recording where it runs and its longest outage.
     let done = AtomicBool::new(false);
     let (answered_on, longest) = std::thread::scope(|scope| {
         let asking = Asking(&done);
@@ -279,22 +279,22 @@ fn upgraded(f: &Fleet) {
         child.kill().unwrap();
         child.wait().unwrap();
         let other = f.ours(&["upgrade", "--reboot"]);
-        assert!(other.code == 2 && other.stderr.contains("other options"), "{}", other.stderr);
+        assert!(other.code == 2 && other.stderr.contains("different options"), "{}", other.stderr);
         let said = f.w.stead(&args);
         println!("{}--- killed\n", fs::read_to_string(f.w.state.join("upgrade.log")).unwrap());
         println!("{}{}", said.stderr, said.stdout);
         drop(asking);
-        assert!(said.code == 0 && said.stderr.contains("continuing with"), "{}", said.stderr);
+        assert!(said.code == 0 && said.stderr.contains("resuming the upgrade at"), "{}", said.stderr);
         watching.join().unwrap()
     });
-    println!("the instance answered on {answered_on:?}, and not for {longest:?} at most");
-    assert!(answered_on.len() > 1, "it did not answer while its member was away");
+    println!("the instance responded on {answered_on:?}; its longest outage was {longest:?}");
+    assert!(answered_on.len() > 1, "the instance never ran on another member");
     let mut turns: Vec<String> = fs::read_to_string(&marks).unwrap().lines().map(str::to_owned).collect();
     turns.sort();
     turns.dedup();
     assert_eq!(turns, ["node1", "node2", "node3"]);
     for node in ["node1", "node2", "node3"] {
-        // /run is new after a boot.
+        // A reboot empties /run.
         assert_ne!(f.w.stead(&["exec", f.name, node, "--", "test", "-e", "/run/upgraded"]).code, 0, "{node}");
     }
     f.runs_at("web", "node2");
@@ -302,7 +302,7 @@ fn upgraded(f: &Fleet) {
     f.delete("web");
 }
 
-/// One dead member is a member's matter, two are the cluster's; an upgrade begins with neither.
+/// One dead member is reported as a member problem and two as a lost quorum. Either blocks an upgrade.
 fn lost_members(f: &Fleet) {
     f.cut_power("node3");
     let (code, health) = f.health();
@@ -314,7 +314,7 @@ fn lost_members(f: &Fleet) {
     assert!(health["problems"].to_string().contains("\"member\":\"node3\""), "{health:#}");
     let said = f.ours(&["upgrade", "--reboot", "--member", "node2", "--dry-run"]);
     assert!(
-        said.code == 1 && said.stdout.contains("without node2, 1 of 3 voters would answer"),
+        said.code == 1 && said.stdout.contains("without node2, only 1 of 3 voters would be available"),
         "{}",
         said.stdout
     );

@@ -1,5 +1,5 @@
-//! `stead fleet upgrade-engine`, `backup` and `recover` on real clusters: Incus 6 becomes Incus 7 with all its
-//! instances, a backup makes a member's database again, and a cluster outlives two of its three members.
+//! Tests of `stead fleet upgrade-engine`, `backup` and `recover` on real clusters: an upgrade from Incus 6 to 7,
+//! restoring a backup, and recovering from the loss of two of three members.
 
 use crate::{
     common::{Said, eventually, faults::Random},
@@ -21,18 +21,18 @@ use stead_testkit::{
     wait::{SOON, within},
 };
 
-/// The image of the next version.
+/// The image with the newer engine.
 const NEXT: &str = "incus7-node";
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 
-/// For a shell on a node: the process of its daemon.
+/// A shell expression for the PID of a node's daemon.
 pub const DAEMON: &str = r#"$(ss -xlpH | sed -n 's|.*/unix.socket .*(("incusd",pid=\([0-9]*\),.*|\1|p')"#;
-/// What a package manager would do with what [`download`] has brought.
+/// Together with [`INSTALL`], imitates a package manager installing the files from [`download`].
 pub const UNPACK: &str =
     "unsquashfs -q -n -f -d /srv/next /srv/next.squashfs usr/libexec/incus usr/bin/incus";
 pub const INSTALL: &str = "cp -a --remove-destination /srv/next/usr /";
 
-/// Brings the programs of the next version to a node.
+/// Copies the newer engine's binaries to a node.
 pub fn download(f: &Fleet, node: &str) {
     let shown: Value = serde_json::from_str(&f.w.ok(&["image", "show", NEXT, "--json"])).unwrap();
     let layer = format!("layer {}", shown["manifest"]["layers"][0]["name"].as_str().unwrap());
@@ -41,8 +41,8 @@ pub fn download(f: &Fleet, node: &str) {
     assert!(copy.stdin(layer).status().unwrap().success());
 }
 
-/// The instance's first process, as its member's own client shows it: another one after a restart. Works without the
-/// published API.
+/// Returns the PID of an instance's init, which changes on a restart. Uses the client on the member, so it works
+/// without the published API.
 fn process_of(f: &Fleet, client: &str, member: &str, name: &str) -> String {
     let on = f.w.exec(f.name, member, &[client, "info", name]);
     on.lines().find_map(|line| line.trim().strip_prefix("PID: ")).unwrap_or_else(|| panic!("{on}")).to_owned()
@@ -53,19 +53,19 @@ fn versions(f: &Fleet) -> Vec<String> {
     NODES.map(of).into()
 }
 
-/// All members get Incus 7, and all instances are there and run that ran.
+/// Upgrades all members to Incus 7. Every instance must keep its member and power state.
 pub fn another_version(f: &Fleet) {
     if f.w.stead(&["image", "show", NEXT]).code != 0 {
         return skipped("another version", &format!("image {NEXT} is not built: run `make images`"));
     }
     f.create("web", "node2", &[]);
     f.create("db", "node3", &[]);
-    // One that does not run.
+    // This one stays stopped.
     f.create("c9", "node1", &[]);
     let before = versions(f);
     assert!(before.iter().all(|version| version.starts_with("6.")), "{before:?}");
 
-    // One after the other they would wait for each other.
+    // `up` must refuse: it restarts members one at a time, and they would wait for each other.
     let file = fs::read_to_string(f.w.state.join(format!("{}.yaml", f.name))).unwrap();
     let next = f.w.file("next", &file.replace("image: incus-node", &format!("image: {NEXT}")));
     let said = f.w.stead(&["up", &next, "--dry-run"]);
@@ -73,7 +73,7 @@ pub fn another_version(f: &Fleet) {
 
     let planned = f.ours(&["upgrade-engine", "--image", NEXT, "--dry-run"]);
     assert!(planned.code == 0 && planned.stdout.starts_with("from 6.0.4 to 7."), "{}", planned.stdout);
-    assert!(planned.stdout.contains("2 instances stop with their members"), "{}", planned.stdout);
+    assert!(planned.stdout.contains("2 instances restart with their members"), "{}", planned.stdout);
     let said = f.ours(&["upgrade-engine", "--image", NEXT, "--json"]);
     assert_eq!(said.code, 0);
     let report: Value = serde_json::from_str(&said.stdout).unwrap();
@@ -88,25 +88,25 @@ pub fn another_version(f: &Fleet) {
     assert!(ends.iter().max().unwrap() - ends.iter().min().unwrap() < 100, "{ends:?}");
     if has_time() {
         restored(f, &folder);
-        assert_eq!(f.w.stead(&["up", &next]).code, 0, "the cluster is what its file says");
+        assert_eq!(f.w.stead(&["up", &next]).code, 0, "the cluster should match its file");
     }
     for name in ["web", "db", "c9"] {
         f.delete(name);
     }
 }
 
-/// The three instances are where they were, as they were.
+/// Asserts that the three instances have their original members and power states.
 fn whole(f: &Fleet) {
-    // A heartbeat that a restart has swallowed makes a member offline for a moment.
+    // A member that missed a heartbeat during a restart is briefly offline.
     f.await_members();
-    eventually("what ran runs again", || f.instances().iter().filter(|i| i.status == "Running").count() == 2);
+    eventually("the running instances have started again", || f.instances().iter().filter(|i| i.status == "Running").count() == 2);
     f.runs_at("web", "node2");
     f.runs_at("db", "node3");
     assert_eq!(f.places(&["c9"]), ["node1"]);
     f.is_clean();
 }
 
-/// The folder of a new backup, and what it says of itself. Nobody else may read it.
+/// Takes a backup and returns its directory and manifest. Asserts that only its owner can read it.
 fn backed_up(f: &Fleet) -> (PathBuf, Value) {
     let said = f.ours(&["backup", "--json"]);
     assert_eq!(said.code, 0);
@@ -120,12 +120,13 @@ fn backed_up(f: &Fleet) -> (PathBuf, Value) {
     (folder, report["manifest"].clone())
 }
 
-/// All members return to their copies, as docs/fleet.md says: what was created since is gone, the rest is there.
+/// Restores the backup on all members, as docs/fleet-maintenance.md describes. Later changes must be gone and
+/// everything else intact.
 fn restored(f: &Fleet, backup: &Path) {
     let since = projects::create("since", &Config::new(), "");
     f.runtime.block_on(f.client.run(&since, SOON)).unwrap();
     let daemon = |node: &str, signal: &str| {
-        // A node has no program for that; its shell does it.
+        // Nodes have no `kill` binary, so use the shell builtin.
         f.w.exec(f.name, node, &["sh", "-c", &format!("kill {signal} {DAEMON}")]);
     };
     NODES.iter().for_each(|node| daemon(node, "-STOP"));
@@ -137,7 +138,7 @@ fn restored(f: &Fleet, backup: &Path) {
         assert!(unpack.stdin(copy).status().unwrap().success());
     }
     NODES.iter().for_each(|node| daemon(node, "-KILL"));
-    eventually("the cluster has returned to its backup", || {
+    eventually("the backup is restored", || {
         f.runtime.block_on(async {
             let online = |m: Vec<stead_incus::types::Member>| m.iter().all(|m| m.status == "Online");
             f.client.members().await.is_ok_and(online)
@@ -147,14 +148,14 @@ fn restored(f: &Fleet, backup: &Path) {
     whole(f);
 }
 
-/// Ends members for good. Their disks are still there, as those of a host that was switched off.
+/// Kills members permanently. Their disks remain, as on a host that was powered off.
 fn lose(f: &Fleet, nodes: &[&str]) {
     for node in nodes {
         f.cut_power(node);
     }
     for node in nodes {
         let disks = f.w.state.join("clusters").join(f.name).join("nodes").join(node).join("disks");
-        eventually("the machine lets go of its disks", || {
+        eventually("the machine has released its disks", || {
             !f.w.leftovers(f.name)
                 .iter()
                 .any(|left| left.contains("loop") && left.contains(disks.to_str().unwrap()))
@@ -162,8 +163,8 @@ fn lose(f: &Fleet, nodes: &[&str]) {
     }
 }
 
-/// Two of three members are lost for good. The third goes on with its instance, and new ones take the places of the
-/// lost, as this cluster file says.
+/// Loses two of three members and recovers. The survivor keeps its instance running, and `up` with the cluster file
+/// `file` replaces the lost members.
 pub fn recovered(f: &Fleet, client: &str, left: &str, file: &str) {
     let lost: Vec<&str> = NODES.into_iter().filter(|node| *node != left).collect();
     f.create("web", left, &[]);
@@ -173,23 +174,23 @@ pub fn recovered(f: &Fleet, client: &str, left: &str, file: &str) {
     lose(f, &lost);
     let recover = |args: &[&str]| -> Said { f.ours(&[&["recover"], args].concat()) };
     let said = recover(&[]);
-    assert!(said.code == 1 && said.stdout.contains("the cluster has no majority"), "{}", said.stdout);
+    assert!(said.code == 1 && said.stdout.contains("the cluster has no quorum"), "{}", said.stdout);
     let said = recover(&["--lost", lost[1]]);
     assert!(
-        said.code == 2 && said.stderr.contains(&format!("nothing is known of {}", lost[0])),
+        said.code == 2 && said.stderr.contains(&format!("cannot inspect {}", lost[0])),
         "{}",
         said.stderr
     );
     let said = recover(&["--lost", lost[0], "--lost", lost[1], "--lost", left]);
     assert!(
-        said.code == 2 && said.stderr.contains(&format!("{left} is there, and not lost")),
+        said.code == 2 && said.stderr.contains(&format!("{left} is reachable and cannot be marked as lost")),
         "{}",
         said.stderr
     );
     let named = ["--lost", lost[0], "--lost", lost[1]];
     let said = recover(&named);
     assert!(said.code == 0 && said.stdout.contains("recover-from-quorum-loss"), "{}", said.stdout);
-    // Read from the survivor's log, since the database does not answer.
+    // Without a quorum, these come from the survivor's raft log.
     for item in [format!("instance gone on {}", lost[0]), format!("custom volume data on {}", lost[1])] {
         assert!(said.stdout.contains(&format!("{item} (project default): deleted")), "{}", said.stdout);
     }
@@ -208,8 +209,8 @@ pub fn recovered(f: &Fleet, client: &str, left: &str, file: &str) {
     f.delete("web");
 }
 
-/// An instance in a pool whose driver Stead does not know is never deleted: the engine is asked to move it, and no member
-/// is removed when it refuses. The database has enough entries for a snapshot. In `make faults`.
+/// An instance in a pool with an unknown driver is never deleted. The engine is asked to move it, and no member is
+/// removed if it refuses. The database is large enough to have a raft snapshot.
 #[test]
 fn recovery_keeps_an_instance_that_may_be_on_shared_storage() {
     let test = "recovery_keeps_an_instance_that_may_be_on_shared_storage";
@@ -237,13 +238,13 @@ fn recovery_keeps_an_instance_that_may_be_on_shared_storage() {
     assert!(said.code == 0 && said.stdout.contains(fate), "{said:?}");
     let said = f.ours(&[&command[..], &["--yes"]].concat());
     assert!(said.code == 1 && said.stderr.contains("no member was removed"), "{said:?}");
-    // The cluster has its quorum now, and gives the same answer.
+    // The cluster now has a quorum, and the live database gives the same plan.
     let said = f.ours(&command);
     assert!(said.stdout.contains(fate) && !said.stdout.contains("recover-from-quorum-loss"), "{said:?}");
     f.w.down(f.name);
 }
 
-/// Killed at any moment, an upgrade of the engine is gone on with. In `make faults`.
+/// An engine upgrade resumes after being killed in any step.
 #[test]
 fn a_killed_upgrade_of_the_engine_is_gone_on_with() {
     let test = "a_killed_upgrade_of_the_engine_is_gone_on_with";
@@ -261,7 +262,7 @@ fn a_killed_upgrade_of_the_engine_is_gone_on_with() {
             let run = ["fleet", "upgrade-engine", "--image", NEXT, "--cluster", f.name];
             let progress = f.w.state.join("fleet").join(format!("{}.cluster.version", f.name));
             let mut child = f.w.command(&run).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-            within(Duration::from_secs(300), "the step has begun", || {
+            within(Duration::from_secs(300), "the step has started", || {
                 let text = fs::read_to_string(&progress).unwrap_or_default();
                 let at: Value = serde_json::from_str(&text).unwrap_or_default();
                 at["step"].as_u64().is_some_and(|at| at >= step)
@@ -279,7 +280,7 @@ fn a_killed_upgrade_of_the_engine_is_gone_on_with() {
     parts.end();
 }
 
-/// One member has the new version, and waits for the others. Meanwhile the cluster's lock cannot be written. In `make faults`.
+/// One member already has the new version and waits for the others, so the cluster lock cannot be written.
 #[test]
 fn an_upgrade_by_accident_is_completed() {
     let test = "an_upgrade_by_accident_is_completed";
@@ -289,7 +290,7 @@ fn an_upgrade_by_accident_is_completed() {
     let Some(f) = Fleet::with_disks(test, "fl-oops", "incus-node", 84, DISKS) else { return };
     download(&f, "node2");
     f.w.exec(f.name, "node2", &["sh", "-c", &format!("{UNPACK} && {INSTALL} && kill -KILL {DAEMON}")]);
-    within(Duration::from_secs(300), "node2 has noted its version", || {
+    within(Duration::from_secs(300), "node2 has recorded its version", || {
         std::thread::sleep(Duration::from_secs(1));
         let versions = "SELECT 'versions:' || COUNT(DISTINCT api_extensions) FROM nodes";
         f.w.stead(&["exec", f.name, "node1", "--", "incus", "admin", "sql", "global", versions])
@@ -297,13 +298,12 @@ fn an_upgrade_by_accident_is_completed() {
             .contains("versions:2")
     });
     let said = f.ours(&["upgrade-engine", "--image", NEXT]);
-    assert!(said.code == 0 && said.stderr.contains("without the cluster's lock"), "{}", said.stderr);
+    assert!(said.code == 0 && said.stderr.contains("without the cluster lock"), "{}", said.stderr);
     assert!(versions(&f).iter().all(|version| version.starts_with("7.")));
     f.w.down(f.name);
 }
 
-/// A member that never gets the new version blocks the others until they are told to go on without it. In `make
-/// faults`.
+/// A member that never gets the new version blocks the others until `--give-up-after` lets them continue.
 #[test]
 fn a_member_that_never_comes_back_is_left_behind() {
     let test = "a_member_that_never_comes_back_is_left_behind";
@@ -315,7 +315,7 @@ fn a_member_that_never_comes_back_is_left_behind() {
     let run = ["upgrade-engine", "--image", NEXT];
     let progress = f.w.state.join("fleet").join(format!("{}.cluster.version", f.name));
     let mut child = f.w.command(&[&["fleet"], &run[..], &["--cluster", f.name]].concat()).spawn().unwrap();
-    within(Duration::from_secs(300), "all others are upgraded", || {
+    within(Duration::from_secs(300), "the other members are being upgraded", || {
         let text = fs::read_to_string(&progress).unwrap_or_default();
         let at: Value = serde_json::from_str(&text).unwrap_or_default();
         at["step"].as_u64().is_some_and(|at| at >= 3)
@@ -326,7 +326,7 @@ fn a_member_that_never_comes_back_is_left_behind() {
     let began = Instant::now();
     let said = f.ours(&[&run[..], &["--give-up-after", "5"]].concat());
     assert!(said.code == 1 && said.stdout.contains("node3 did not come back"), "{said:?}");
-    println!("without it after {:?}", began.elapsed());
+    println!("continued without it after {:?}", began.elapsed());
     f.runs_at("web", "node2");
     f.w.down(f.name);
 }

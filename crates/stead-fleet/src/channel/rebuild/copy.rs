@@ -1,8 +1,8 @@
-//! The helper instances of a rebuild: the probe that proves the image, and the copy that is restored after a failure.
+//! Manages the helper instances of a rebuild: a probe that tests the image, and a copy to restore after a failure.
 //!
-//! The engines delete the root volume before they unpack the new image (`rebuildCommon` in `driver_common.go`). If that
-//! fails, the instance can only be deleted. It is then created again from its copy, with settings that were saved on the
-//! copy beforehand. The copy is not changed otherwise, so a restore can be repeated after an interruption at any point.
+//! The engines delete the root volume before they unpack the new image (`rebuildCommon` in `driver_common.go`). If
+//! unpacking fails, the instance can only be deleted. It is then recreated from its copy, using settings that were
+//! saved on the copy beforehand. Nothing else on the copy changes, so an interrupted restore can always be repeated.
 
 use super::{COPY_OF, NOTE, Note, Work, helper_name, lost_by_deletion, name_of_copy};
 use crate::{
@@ -16,17 +16,17 @@ use stead_incus::{
 };
 use stead_model::format::{Format, Stored};
 
-/// The copy's setting that holds [`Saved`] while a restore is in progress.
+/// The key in the copy's configuration that holds [`Saved`] while a restore is in progress.
 const SAVED: &str = "user.stead.restoring";
 const BASE_IMAGE: &str = "volatile.base_image";
 const APPLY_TEMPLATE: &str = "volatile.apply_template";
 
-/// The name of the instance that is created from the new image as a test.
+/// Returns the name of the test instance that is created from the new image.
 pub(super) fn name_of_probe(name: &str) -> String {
     helper_name(name, "-probe")
 }
 
-/// The name of the instance that is being restored from this copy, and the state of its rebuild.
+/// If a restore from this copy is in progress, returns the original's name and its rebuild record.
 pub(super) fn restore_in_progress(copy: &Instance) -> Result<Option<(&String, Note)>, ChannelError> {
     let name = copy.config.get(COPY_OF).filter(|name| copy.name == name_of_copy(name));
     Ok(name.zip(Saved::of(copy)?.map(|saved| saved.note)))
@@ -52,7 +52,8 @@ impl Saved {
         read_setting(&copy.config, SAVED, &copy.name)
     }
 
-    /// The instance's settings, except for those that describe the root disk: the engine takes these from the copy.
+    /// Captures the instance's settings. Keys that describe the root disk are left out, because the engine takes them
+    /// from the copy.
     fn new(instance: &Instance, copy: &Instance, note: &Note) -> Self {
         let mut config = instance.config.clone();
         config.retain(|key, _| {
@@ -78,7 +79,8 @@ fn is_root_disk(device: &Config) -> bool {
     device.get("path").is_some_and(|path| path == "/")
 }
 
-/// A stopped sibling of an instance that has only a root disk: two instances cannot share an address or a volume.
+/// Builds the request for a helper instance. It gets only a root disk, because two instances cannot share an address or
+/// a volume.
 fn helper(instance: &Instance, name: String, source: InstanceSource) -> NewInstance {
     let ours = instance.config.keys().filter(|key| key.starts_with("user.stead."));
     let mut config: Config = ours.map(|key| (key.clone(), String::new())).collect();
@@ -121,11 +123,11 @@ fn member_of(instance: &Instance) -> Option<&str> {
 }
 
 impl Work<'_> {
-    /// Proves that the image unpacks on the instance's member, into its pool and within its disk's size.
+    /// Verifies that the image unpacks on the instance's member and fits its pool and root disk size.
     pub(super) async fn probe(&self, instance: &Instance, image: &str) -> Result<(), ChannelError> {
         let name = name_of_probe(&self.id.name);
         let mut probe = helper(instance, name.clone(), InstanceSource::Fingerprint(image.to_owned()));
-        // A project with limits accepts only instances that have them.
+        // A project with limits rejects instances that set no limits.
         probe
             .config
             .extend(instance.config.clone().into_iter().filter(|(key, _)| key.starts_with("limits.")));
@@ -139,7 +141,7 @@ impl Work<'_> {
         removed
     }
 
-    /// Copies an intact, stopped instance. Replaces an earlier copy.
+    /// Copies an intact, stopped instance, replacing any earlier copy.
     pub(super) async fn copy(&self, instance: &Instance) -> Result<(), ChannelError> {
         let name = name_of_copy(&self.id.name);
         self.remove_helper(&name).await?;
@@ -155,7 +157,7 @@ impl Work<'_> {
         }
     }
 
-    /// The instance of this name, if a rebuild of this instance created it.
+    /// Returns the instance called `name` if it is a helper of this rebuild.
     pub(super) async fn find_helper(&self, name: &str) -> Result<Option<Instance>, ChannelError> {
         Ok(self.find(name).await?.filter(|found| found.config.get(COPY_OF) == Some(&self.id.name)))
     }
@@ -170,8 +172,8 @@ impl Work<'_> {
             .map_err(asking("delete the instance's copy"))
     }
 
-    /// Replaces the instance, which may be missing or have no root disk, with a new copy of its copy. It is stopped
-    /// afterwards, and its note says that the copy is no longer needed.
+    /// Recreates the instance from its copy. The instance may be missing or have no root disk. Afterwards it is
+    /// stopped, and its record marks the copy as no longer needed.
     pub(super) async fn restore(&self, note: &mut Note) -> Result<(), ChannelError> {
         let (project, name) = (&self.id.project, &self.id.name);
         let unfit = |why: String| ChannelError::Unfit { instance: self.id.clone(), why };
@@ -181,7 +183,7 @@ impl Work<'_> {
             Some(_) => Some(self.look().await?),
             None => None,
         };
-        // An instance with this setting was created by an interrupted restore, and does not have the original settings.
+        // An instance with this key was created by an interrupted restore and lacks the original settings.
         let saved = match now.as_ref().filter(|now| !now.config.contains_key(COPY_OF)) {
             Some(original) => Saved::new(original, &copy, note),
             None => Saved::of(&copy)?.ok_or_else(|| unfit("its copy has no saved settings".to_owned()))?,
@@ -203,8 +205,8 @@ impl Work<'_> {
                 .map_err(asking("delete the damaged instance"))?;
         }
 
-        // The engine merges the copy's settings and masked devices into the request. All devices are therefore given
-        // here, which also reserves addresses under the original MAC addresses, and the update below removes the rest.
+        // The engine merges the copy's settings and masked devices into the request, so all devices are listed here.
+        // That also reserves addresses for the original MAC addresses. The update below removes the extra devices.
         let mut config = saved.config.clone();
         config.insert(NOTE.to_owned(), encode(&*note));
         config.insert(COPY_OF.to_owned(), name.clone());
@@ -223,7 +225,7 @@ impl Work<'_> {
 
         let restored = Note { copied: false, ..note.clone() };
         let original = |now: &Instance| {
-            // Projects with limits forbid changing volatile keys, so these stay as the engine has set them.
+            // Projects with limits forbid changing volatile keys, so keep the values that the engine set.
             let is_volatile = |key: &String| key.starts_with("volatile.");
             let mut config = now.config.clone();
             config.retain(|key, _| is_volatile(key) && key != APPLY_TEMPLATE);

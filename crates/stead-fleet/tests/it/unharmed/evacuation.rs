@@ -1,4 +1,4 @@
-//! One instance that cannot be moved, stopped or started does not block the others.
+//! Tests that an instance that cannot be moved, stopped or started does not block the others.
 
 use super::{at, drain, piled, rebalance, rebalanced};
 use jiff::Zoned;
@@ -61,7 +61,7 @@ async fn an_unknown_evacuation_mode_is_neither_moved_nor_stopped() {
 async fn an_evacuation_mode_does_not_override_an_instances_own_way_to_stop() {
     let fake = with_settings(&[("cluster.evacuate", "force-stop"), ("cluster.evacuate", "live-migrate")]);
     let dir = tempfile::tempdir().unwrap();
-    // The engine's part fails, after Stead has stopped c0.
+    // The engine's evacuation fails after Stead has stopped c0.
     fake.inject(Fault::Fail { operation: "Evacuating".into(), message: "no".into() }, 1);
     let error = on_node1(&fake, dir.path(), Command::Evacuate { stop: true }).await.unwrap_err();
     assert!(matches!(error, EvacuationError::Mark { .. }), "{error}");

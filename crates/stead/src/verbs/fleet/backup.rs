@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use stead_fleet::backup::{Manifest, back_up};
 use stead_placement::snapshot::MemberName;
 
-/// Copy the database of a cluster, and the keys of its members, to this host.
+/// Back up a cluster's database and its members' keys to this host.
 ///
-/// Each copy is read again before it counts. Instances and images are not in it. Whoever can read it can join the
-/// cluster as one of its members, so only you can.
+/// Every archive is verified after it is downloaded. Instances and images are not included. The backup is readable only
+/// by you, because its keys allow joining the cluster as a member.
 ///
 /// Example: stead fleet backup --remote lab --shell 'ssh root@{member}'
 #[derive(Debug, Args)]
@@ -24,7 +24,7 @@ pub struct Backup {
     target: Target,
     #[command(flatten)]
     shell: ShellArgument,
-    /// A new folder for it [default: one in the state directory]
+    /// Directory to create for the backup [default: a new one in the state directory]
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     to: Option<PathBuf>,
     /// Print JSON.
@@ -53,12 +53,12 @@ impl Run for Backup {
     }
 }
 
-/// What a backup has.
+/// Renders the contents of a backup.
 pub fn table(manifest: &Manifest, folder: &Path) -> String {
     let row = |(member, kept): (&MemberName, &stead_fleet::backup::Kept)| {
         let position = kept.position.map_or_else(|| "none".to_owned(), |position| position.to_string());
         vec![member.to_string(), position, output::size(kept.bytes)]
     };
     let rows: Vec<Vec<String>> = manifest.members.iter().map(row).collect();
-    format!("{}\nkept in {}\n", output::table(&["MEMBER", "DATABASE UP TO", "SIZE"], &rows), folder.display())
+    format!("{}\nsaved in {}\n", output::table(&["MEMBER", "LAST RAFT ENTRY", "SIZE"], &rows), folder.display())
 }

@@ -12,23 +12,23 @@ use stead_fleet::evacuation::{self, Evacuation, Report};
 use stead_model::text::one_line;
 use stead_placement::snapshot::MemberName;
 
-/// Move all instances off a member, for work on its host.
+/// Move all instances off a member for maintenance.
 ///
-/// Placement's rules decide where they go, and nothing is stopped that could not start there. The engine marks the member as
-/// evacuated, and places nothing on it until `stead fleet restore`, which brings the instances back. Run again after it was
-/// killed, it continues.
+/// The placement policy chooses the targets, and an instance is stopped only if it can start on its target. The member
+/// is then marked as evacuated and receives no instances until `stead fleet restore` moves them back. Rerun an
+/// interrupted command to resume it.
 ///
 /// Example: stead fleet evacuate node2 --remote lab
 #[derive(Debug, Args)]
 pub struct Evacuate {
-    /// The member.
+    /// The member to evacuate.
     member: String,
     #[command(flatten)]
     moving: Moving,
-    /// Stop instances that cannot be moved; they start again when the member is restored.
+    /// Stop instances that cannot be moved. They are started again when the member is restored.
     #[arg(long)]
     stop: bool,
-    /// Only print what would be done.
+    /// Print the plan without changing anything.
     #[arg(long)]
     dry_run: bool,
     /// Print JSON.
@@ -59,15 +59,15 @@ impl Run for Evacuate {
                 .await?;
             let restore = format!("stead fleet restore {member}{}", self.moving.target.flags());
             let end = match report.is_done {
-                true => format!("{member} is evacuated; `{restore}` brings its instances back\n"),
-                false => format!("{member} is not evacuated yet: run this again, or `{restore}`\n"),
+                true => format!("{member} is evacuated; run `{restore}` to move its instances back\n"),
+                false => format!("{member} is not fully evacuated; rerun the command to retry, or run `{restore}` to undo it\n"),
             };
             conclude(app, &report, &end, self.json)
         })
     }
 }
 
-/// An evacuation before it is made.
+/// Renders an evacuation plan.
 pub fn table(planned: &Evacuation) -> String {
     let mut text = String::new();
     if !planned.moves.is_empty() {
@@ -84,7 +84,7 @@ pub fn table(planned: &Evacuation) -> String {
     if text.is_empty() { format!("{} has no instances\n", planned.member) } else { text }
 }
 
-/// Prints how it ended.
+/// Prints the result of an evacuation or a restore, followed by `end`.
 pub fn conclude(app: &App, report: &Report, end: &str, json: bool) -> Result<Exit> {
     let owed = &report.summary.owed;
     if json {
@@ -102,7 +102,7 @@ pub fn conclude(app: &App, report: &Report, end: &str, json: bool) -> Result<Exi
     } else {
         let staying = report.staying.iter().map(|(_, text)| format!("{}\n", one_line(text)));
         let owed =
-            owed.iter().map(|(id, why)| format!("{} ran and is stopped: {}\n", one_line(id), one_line(why)));
+            owed.iter().map(|(id, why)| format!("{} was running and is now stopped: {}\n", one_line(id), one_line(why)));
         app.output.print(staying.chain(owed).chain([end.to_owned()]).collect::<String>())?;
     }
     Ok(Exit::success_if(report.is_done && owed.is_empty()))

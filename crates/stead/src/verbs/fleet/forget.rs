@@ -7,10 +7,10 @@ use crate::{
 use clap::Args;
 use stead_model::RemoteName;
 
-/// Remove a registered cluster, and make it stop trusting this host.
+/// Remove a remote and revoke this host's access to its cluster.
 #[derive(Debug, Args)]
 pub struct Forget {
-    /// The cluster's name here.
+    /// The remote to remove.
     name: RemoteName,
 }
 
@@ -23,7 +23,7 @@ impl Run for Forget {
         if renounced.is_err() {
             let own = remote.own_fingerprint()?;
             renounced
-                .context(format!("{name} is forgotten here, but may still trust the certificate {own}"))?;
+                .context(format!("{name} was removed from this host, but the cluster may still trust the certificate {own}"))?;
         }
         Ok(Exit::SUCCESS)
     }

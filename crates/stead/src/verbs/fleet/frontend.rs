@@ -8,30 +8,29 @@ use crate::{
 use clap::{Args, ValueEnum};
 use stead_fleet::frontend::{Frontend as Configuration, IpNet};
 
-/// Print the configuration of keepalived or HAProxy that gives a cluster's members one address.
+/// Print a keepalived or HAProxy configuration that puts a virtual IP address in front of a cluster.
 ///
-/// Hosts with both programs and both files share the address: connections to it go to a member that answers. `stead up`
-/// does this by itself for its own clusters: `publish: ["127.0.0.1:8443:any:8443"]`.
+/// Hosts that run both services with these files share the address and forward connections to a healthy member. For
+/// clusters that `stead up` creates, use `publish: ["127.0.0.1:8443:any:8443"]` instead.
 ///
 /// Example: stead fleet frontend haproxy --remote lab --address 10.0.0.100/24 >/etc/haproxy/haproxy.cfg
 #[derive(Debug, Args)]
 pub struct Frontend {
-    /// Whose configuration.
+    /// The service to configure.
     #[arg(ignore_case = true)]
     program: Program,
     #[command(flatten)]
     target: Target,
-    /// The shared address, which no host has yet, with the prefix of its network.
+    /// An unused IP address to share, with its prefix length.
     #[arg(long, value_name = "ADDRESS/PREFIX")]
     address: IpNet,
-    /// For haproxy: the port to connect to [default: 8443]
+    /// For haproxy: the port to listen on [default: 8443]
     #[arg(long)]
     port: Option<u16>,
     /// For keepalived: the network interface of the hosts that share the address [default: eth0]
     #[arg(long, value_name = "NAME", value_parser = interface)]
     interface: Option<String>,
-    /// Number of the address for keepalived, from 1: no other in the same network may have it [default: the address'
-    /// last byte]
+    /// For keepalived: the VRRP router ID, which must be unique on the network [default: the last byte of the address]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     router_id: Option<u8>,
 }
@@ -42,7 +41,7 @@ enum Program {
     Haproxy,
 }
 
-/// For clap: the name of a network interface, without characters that keepalived's configuration gives a meaning.
+/// Parses an interface name, rejecting characters that are special in keepalived's configuration.
 fn interface(name: &str) -> Result<String, &'static str> {
     let is_valid = (1..=15).contains(&name.len())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-+".contains(c));

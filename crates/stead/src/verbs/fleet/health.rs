@@ -16,13 +16,12 @@ use stead_fleet::{
 };
 use stead_incus::Client;
 
-/// How a member's numbers are shown that are not known.
 const UNKNOWN: &str = "unknown";
 
-/// Show whether a cluster is well, member by member.
+/// Check the health of a cluster and each of its members.
 ///
-/// It works without a quorum, too: each member is asked itself. The exit code is that of monitoring systems: 0 well, 1 warning,
-/// 2 critical, 3 unknown.
+/// Members are contacted directly, so this also works without a quorum. The exit code follows the Nagios convention: 0
+/// healthy, 1 warning, 2 critical, 3 unknown.
 ///
 /// Example: stead fleet health --remote lab --metrics >/var/lib/node_exporter/lab.prom
 #[derive(Debug, Args)]
@@ -34,10 +33,10 @@ pub struct Health {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// Print Prometheus' text format.
+    /// Print metrics in the Prometheus text format.
     #[arg(long, conflicts_with = "json")]
     metrics: bool,
-    /// Look again every so many seconds, and print when something has changed, until Ctrl-C.
+    /// Check again at this interval and print each change, until Ctrl-C.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "5", conflicts_with = "metrics",
           value_parser = clap::value_parser!(u64).range(1..))]
     watch: Option<u64>,
@@ -64,7 +63,7 @@ impl Health {
     fn show(&self, app: &App, found: &Found) -> Result<()> {
         match (self.json, self.metrics, self.watch) {
             (true, _, None) => app.output.json(found),
-            // An object a line.
+            // One JSON object per line.
             (true, _, Some(_)) => app.output.print(serde_json::to_string(found)? + "\n"),
             (_, true, _) => app.output.print(metrics::text(found)),
             (_, _, None) => app.output.print(table(found)),
@@ -75,7 +74,7 @@ impl Health {
     }
 }
 
-/// The health of a cluster now. That nobody answers is no error, but an answer.
+/// Evaluates a cluster's current health. An unreachable cluster is a result, not an error.
 pub async fn found(app: &App, target: &Target, shell: &ShellArgument) -> Result<Found> {
     let client = match target.any_client(app).await {
         Ok(client) => Some(client),
@@ -87,7 +86,7 @@ pub async fn found(app: &App, target: &Target, shell: &ShellArgument) -> Result<
     if quorum.holds != Some(false) || quorum.answering < quorum.needed {
         return Ok(found);
     }
-    // An election, or a host with too much to do: the next answer counts.
+    // A majority responds but the database does not. That may be an election or an overloaded host, so check once more.
     let client = target.any_client(app).await.ok();
     look_at(app, target, shell, client.as_ref()).await
 }
@@ -112,7 +111,7 @@ async fn look_at(
     Ok(judge(&look(ask, known).await))
 }
 
-/// Whether anything but the passing of time is different.
+/// Returns whether anything other than heartbeat ages and clock offsets has changed.
 fn has_changed(before: &Found, now: &Found) -> bool {
     let timeless = |found: &Found| {
         let mut found = found.clone();
@@ -134,17 +133,17 @@ fn table(found: &Found) -> String {
     };
     let q = found.quorum;
     if let Some(holds) = q.holds {
-        text += &format!("{} of {} voters answer, {} needed: ", q.answering, q.voters, q.needed);
+        text += &format!("{} of {} voters available, {} required; ", q.answering, q.voters, q.needed);
         text += &match holds {
-            true => format!("{} more may be lost\n", q.may_lose),
-            false => "the cluster's database does not answer\n".to_owned(),
+            true => format!("failure tolerance {}\n", q.may_lose),
+            false => "the cluster's database is not responding\n".to_owned(),
         };
     }
     for problem in &found.problems {
         text += &format!("{problem}\n");
     }
     if found.level == Level::Well {
-        text += "well\n";
+        text += "healthy\n";
     }
     text
 }

@@ -1,5 +1,4 @@
-//! `stead fleet`: looking after clusters, made by Stead or not; a file each verb. Here: their list, and what several of
-//! them are asked for.
+//! `stead fleet`: the list of subcommands and their shared arguments.
 
 mod backup;
 mod channel;
@@ -40,8 +39,7 @@ use stead_incus::{
 use stead_model::{ClusterName, EngineFacts, RemoteName};
 use stead_placement::{Policy, plan::Move};
 
-/// Look after any Incus or LXD cluster, made by Stead or not: its health, balance, new instances,
-/// upgrades, kernel parameters and images.
+/// Operate any Incus or LXD cluster: health, rebalancing, placement, upgrades, kernel parameters and images.
 #[derive(Debug, Args)]
 pub struct Fleet {
     #[command(subcommand)]
@@ -81,12 +79,12 @@ pub use health::found as health_now;
 pub use place::Described;
 pub use rebalance::text as event_text;
 
-/// Which cluster.
+/// Selects the cluster.
 #[derive(Debug, Clone, Args, Serialize, Deserialize)]
 #[group(multiple = false)]
 #[serde(deny_unknown_fields)]
 pub struct Target {
-    /// A registered cluster: see `stead fleet trust`.
+    /// A remote added with `stead fleet trust`.
     #[arg(long, value_name = "NAME")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remote: Option<RemoteName>,
@@ -94,13 +92,13 @@ pub struct Target {
     #[arg(long, value_name = "NAME")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterName>,
-    /// The unix socket of an engine that is a member of the cluster [default: that of this host's Incus or LXD]
+    /// The unix socket of a cluster member [default: the socket of this host's Incus or LXD]
     #[arg(long, value_name = "PATH", value_hint = ValueHint::FilePath)]
     #[serde(skip_serializing_if = "Option::is_none")]
     socket: Option<PathBuf>,
 }
 
-/// The policy.
+/// Selects the placement policy.
 #[derive(Debug, Args)]
 pub struct PolicyFile {
     /// The placement policy (YAML); see docs/placement.md.
@@ -109,7 +107,7 @@ pub struct PolicyFile {
 }
 
 impl Target {
-    /// The flag that names this cluster, with a leading space, for a command in a hint. Empty for this host's engine.
+    /// Returns the flag that selects this cluster, with a leading space, for use in hints. Empty for the local engine.
     pub fn flags(&self) -> String {
         match (&self.remote, &self.cluster, &self.socket) {
             (Some(remote), ..) => format!(" --remote {remote}"),
@@ -121,7 +119,7 @@ impl Target {
         }
     }
 
-    /// A client that may see and change everything.
+    /// Connects with unrestricted access. Fails if the remote's certificate is restricted to projects.
     pub async fn client(&self, app: &App) -> Result<Client> {
         let client = self.any_client(app).await?;
         if let Some(name) = &self.remote
@@ -132,7 +130,7 @@ impl Target {
         Ok(client)
     }
 
-    /// A client, which may be restricted to some projects.
+    /// Connects with any access level.
     pub async fn any_client(&self, app: &App) -> Result<Client> {
         if let Some(name) = &self.remote {
             return Ok(remotes(app).get(name)?.connect().await?);
@@ -144,7 +142,7 @@ impl Target {
             Some(socket) => {
                 let path = app.context.absolute(socket);
                 if !path.exists() {
-                    return Err(Error::bad_input(format!("there is no socket {}", socket.display())));
+                    return Err(Error::bad_input(format!("socket {} not found", socket.display())));
                 }
                 path
             }
@@ -154,15 +152,15 @@ impl Target {
                 .find(|p| p.exists())
                 .ok_or_else(|| {
                     Error::bad_input_hint(
-                        "no engine runs on this host",
-                        "name a cluster with --remote or --cluster, or a socket with --socket",
+                        "no Incus or LXD socket found on this host",
+                        "select a cluster with --remote, --cluster or --socket",
                     )
                 })?,
         };
         Ok(Client::discover(Endpoint::Unix(socket)).await?)
     }
 
-    /// What files about the cluster are called here, also while nobody answers.
+    /// Returns a name for this cluster's files that does not require contacting the cluster.
     fn label(&self) -> String {
         match (&self.remote, &self.cluster, &self.socket) {
             (Some(remote), ..) => remote.to_string(),
@@ -172,7 +170,7 @@ impl Target {
         }
     }
 
-    /// The members as they were when the cluster last listed them.
+    /// Returns the cached list of members.
     async fn known(&self, app: &App, client: Option<&Client>) -> Result<Known> {
         let remembered =
             |fingerprint: &str| Known::read(&directory(app).join(format!("{fingerprint}.members")));
@@ -182,7 +180,7 @@ impl Target {
             if !known.members.is_empty() {
                 return Ok(known);
             }
-            // Nobody has listed them yet.
+            // No member list is cached yet, so use the remote's addresses.
             let member = |address: String| KnownMember { name: address.clone(), address, votes: false };
             let members = remote.addresses.into_iter().map(member).collect();
             return Ok(Known { fingerprint: remote.fingerprint, members });
@@ -194,7 +192,8 @@ impl Target {
         Ok(server.map(|s| remembered(&s.environment.certificate_fingerprint)).unwrap_or_default())
     }
 
-    /// Asks each member itself. Those of a cluster of Stead's are out of reach from here, and known without its engine.
+    /// Contacts each member directly. Members of a local cluster are in its network namespace, so `stead-cluster`
+    /// contacts them.
     fn greet<'a>(&'a self, app: &'a App, known: Known) -> LocalBoxFuture<'a, Vec<(KnownMember, Contact)>> {
         Box::pin(async move {
             match &self.cluster {
@@ -208,7 +207,7 @@ impl Target {
         })
     }
 
-    /// What was asked of the cluster, unless that has lost its majority.
+    /// Awaits a request, but fails early if a local cluster has lost its quorum.
     pub async fn answer<T, E>(&self, app: &App, answer: impl Future<Output = Result<T, E>>) -> Result<T>
     where
         Error: From<E>,
@@ -232,13 +231,13 @@ impl PolicyFile {
     }
 }
 
-/// Where a backup goes that is made now.
+/// Returns the default directory for a new backup.
 pub fn new_backup(app: &App, target: &Target) -> PathBuf {
     let now = Timestamp::now().strftime("%Y-%m-%dT%H-%M-%SZ").to_string();
     directory(app).join("backups").join(target.label()).join(now)
 }
 
-/// What is kept of clusters that are not Stead's.
+/// Returns the `fleet` subdirectory of the state directory.
 pub fn directory(app: &App) -> PathBuf {
     app.host.fleet()
 }
@@ -247,7 +246,7 @@ fn remotes(app: &App) -> Remotes {
     Remotes::of_fleet(&directory(app))
 }
 
-/// How much a move copies.
+/// Formats the amount of data that a move copies.
 pub fn copies(m: &Move) -> String {
     match (m.size_mib, m.at_least_mib) {
         (Some(mib), _) => format!("{mib} MiB"),
@@ -256,7 +255,7 @@ pub fn copies(m: &Move) -> String {
     }
 }
 
-/// A share in millionths as a ratio: `1.25`.
+/// Formats parts per million as a ratio, such as `1.25`.
 pub fn ratio(ppm: u64) -> String {
     format!("{:.2}", ppm as f64 / 1e6)
 }

@@ -14,10 +14,10 @@ use stead_incus::types::Devices;
 use stead_model::text::one_line;
 use stead_placement::{place::Placement, snapshot::InstanceKind};
 
-/// Find members for new instances, or say why there are none; creates nothing.
+/// Choose members for new instances without creating them.
 ///
-/// The instances are described as for `incus launch`; all of a call are placed together. The exit code is 1 when there
-/// is no member for one.
+/// Describe the instances as for `incus launch`. They are placed together as one batch. The exit code is 1 if an
+/// instance cannot be placed.
 ///
 /// Example: stead fleet place web1 web2 web3 -c limits.memory=2GiB -c user.stead.group=web
 #[derive(Debug, Args)]
@@ -38,34 +38,34 @@ pub struct Place {
     json: bool,
 }
 
-/// New instances, described as for `incus launch`.
+/// The options of new instances, as for `incus launch`.
 #[derive(Debug, Args)]
 pub struct Described {
-    /// A profile; may be repeated, later ones win.
+    /// A profile to apply. May be repeated; later profiles override earlier ones.
     #[arg(long, short, value_name = "NAME", default_value = "default")]
     profile: Vec<String>,
-    /// A setting; may be repeated.
+    /// A configuration key to set. May be repeated.
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = pair)]
     config: Vec<(String, String)>,
-    /// A setting of a device, as in `root,size=10GiB`; may be repeated.
+    /// A device setting, such as `root,size=10GiB`. May be repeated.
     #[arg(long, short, value_name = "DEVICE,KEY=VALUE", value_parser = device)]
     device: Vec<(String, Vec<(String, String)>)>,
     /// Place virtual machines instead of containers.
     #[arg(long)]
     vm: bool,
-    /// Architecture of the instances [default: that of the server that answers]
+    /// Architecture of the instances [default: that of the member that handles the request]
     #[arg(long, value_name = "NAME")]
     architecture: Option<String>,
     /// Project of the instances.
     #[arg(long, value_name = "NAME", default_value = "default")]
     project: String,
-    /// Cluster group of the engine that the instances are for.
+    /// Restrict placement to this cluster group.
     #[arg(long, value_name = "NAME")]
     cluster_group: Option<String>,
 }
 
 impl Described {
-    /// The first option that was given and applies only to a new instance.
+    /// Returns the first given option that applies only to a new instance.
     pub fn option_for_new(&self) -> Option<&'static str> {
         let options = [
             ("--profile", self.profile != ["default"]),
@@ -78,7 +78,7 @@ impl Described {
         options.into_iter().find_map(|(option, is_given)| is_given.then_some(option))
     }
 
-    /// In the words of the library, checked.
+    /// Validates the arguments and converts them into launch options.
     pub fn asked(self) -> Result<Asked> {
         let mut devices = Devices::new();
         for (name, settings) in self.device {
@@ -132,10 +132,10 @@ fn shown(placement: &Placement) -> String {
         .collect();
     let mut text = match rows.is_empty() {
         true => String::new(),
-        false => output::table(&["INSTANCE", "MEMBER", "USED THEN"], &rows),
+        false => output::table(&["INSTANCE", "MEMBER", "USAGE AFTER"], &rows),
     };
     for r in &placement.refused {
-        text += &one_line(format_args!("no member for {}: {}: {}", r.instance, r.verdict, r.why));
+        text += &one_line(format_args!("cannot place {}: {}: {}", r.instance, r.verdict, r.why));
         text.push('\n');
     }
     for finding in &placement.findings {
@@ -150,7 +150,7 @@ fn device(text: &str) -> Result<(String, Vec<(String, String)>), String> {
     let settings: Vec<_> = parts.map(pair).collect::<Result<_, _>>()?;
     match name {
         Some(name) if !settings.is_empty() => Ok((name.to_owned(), settings)),
-        _ => Err("not of the form DEVICE,KEY=VALUE".to_owned()),
+        _ => Err("expected DEVICE,KEY=VALUE".to_owned()),
     }
 }
 

@@ -1,4 +1,4 @@
-//! `stead fleet plan`, and how a plan is shown.
+//! `stead fleet plan`, and the rendering of plans.
 
 use super::{PolicyFile, Target, copies, directory, ratio};
 use crate::{
@@ -21,17 +21,17 @@ use stead_incus::Client;
 use stead_model::text::one_line;
 use stead_placement::{Plan as Planned, Policy, Snapshot, plan::Move};
 
-/// Show which instances should be moved, and why; changes nothing.
+/// Show which instances a rebalance would move, and why.
 #[derive(Debug, Args)]
 pub struct Plan {
     #[command(flatten)]
     how: Planning,
-    /// Plan without a server, from what `stead fleet snapshot` printed; `-` reads standard input.
+    /// Plan offline from the output of `stead fleet snapshot`. Use `-` for standard input.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["Target", "shell"])]
     snapshot: Option<PathBuf>,
 }
 
-/// What a plan is made from, and how it is printed.
+/// The inputs and output format of a plan.
 #[derive(Debug, Args)]
 pub struct Planning {
     #[command(flatten)]
@@ -49,14 +49,14 @@ pub struct Planning {
 }
 
 impl Planning {
-    /// The policy with what was typed beside it.
+    /// Reads the policy and applies the command-line overrides.
     pub fn policy(&self, app: &App) -> Result<Policy> {
         let mut policy = self.policy.read(app)?;
         policy.max_moves = self.max_moves.or(policy.max_moves);
         Ok(policy)
     }
 
-    /// The plan, now, with what it was made from.
+    /// Observes the cluster and computes a plan.
     pub async fn made(
         &self,
         app: &App,
@@ -82,8 +82,8 @@ impl Run for Plan {
             let plan = plan::of_snapshot(&Snapshot::from_json(&name, &text)?, &policy)?;
             if !plan.moves.is_empty() {
                 app.output.note(
-                    "without a server it is unknown whether the members still accept these instances, and what the snapshot \
-                     does not say of their sizes",
+                    "this plan is offline: it cannot check that the members still accept these instances, \
+                     or measure sizes that the snapshot lacks",
                 );
             }
             return show(app, &plan, how.json);
@@ -95,14 +95,13 @@ impl Run for Plan {
     }
 }
 
-/// Members that refused instances in earlier runs.
+/// Reads the rejections that earlier runs recorded in the journal.
 pub async fn learned(app: &App, client: &Client) -> Result<Learned> {
     let fingerprint = client.server_info().await?.environment.certificate_fingerprint.clone();
     let now_s = Timestamp::now().as_second().try_into().unwrap_or(0);
     Ok(Journal::peek(&directory(app), &fingerprint)?.learned(now_s))
 }
 
-/// Prints a plan.
 pub fn show(app: &App, plan: &Planned, json: bool) -> Result<Exit> {
     match json {
         true => app.output.json(plan)?,
@@ -111,7 +110,7 @@ pub fn show(app: &App, plan: &Planned, json: bool) -> Result<Exit> {
     Ok(Exit::SUCCESS)
 }
 
-/// A plan as a table, with what it could not do.
+/// Renders a plan's moves as a table, followed by its refusals and findings.
 fn table(plan: &Planned) -> String {
     let mut text = String::new();
     if !plan.moves.is_empty() {
@@ -130,7 +129,7 @@ fn table(plan: &Planned) -> String {
     text += &match plan.moves.len() {
         0 => format!("nothing to move; imbalance {}\n", ratio(i.before_ppm)),
         n => format!(
-            "{n} {}; imbalance {} -> {}, no less than {}\n",
+            "{n} {}; imbalance {} -> {} (lower bound {})\n",
             if n == 1 { "move" } else { "moves" },
             ratio(i.before_ppm),
             ratio(i.after_ppm),

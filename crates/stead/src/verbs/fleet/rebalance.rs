@@ -1,4 +1,4 @@
-//! `stead fleet rebalance`: what was typed becomes a request, and what happens becomes lines.
+//! `stead fleet rebalance`, and the rendering of its progress.
 
 use super::{
     directory,
@@ -22,34 +22,34 @@ use stead_fleet::{
 use stead_model::text::one_line;
 use stead_placement::plan::Move;
 
-/// Move instances so that members are evenly used and every rule holds.
+/// Move instances to balance the load and satisfy the placement rules.
 ///
-/// Each step is written to a journal first: run again after it was killed, it finishes the moves that were under way and
-/// continues. Ctrl-C ends after the moves that run.
+/// Every step is written to a journal first, so rerunning an interrupted command finishes its moves and continues.
+/// Ctrl-C stops after the running moves.
 #[derive(Debug, Args)]
 pub struct Rebalance {
     #[command(flatten)]
     plan: Planning,
-    /// Only print the plan.
+    /// Print the plan without changing anything.
     #[arg(long)]
     dry_run: bool,
-    /// How many moves may run at the same time.
+    /// Maximum number of moves to run in parallel.
     #[arg(long, value_name = "N", default_value_t = 1)]
     at_once: usize,
-    /// Limit the mean rate at which instances are copied: a move begins only when the rate allows it.
+    /// Limit the average copy rate by delaying the start of moves.
     #[arg(long, value_name = "MIB_PER_S")]
     bandwidth: Option<NonZeroU64>,
-    /// How long an instance may take to shut down; one that takes longer is not moved.
+    /// Time allowed for an instance to shut down. An instance that takes longer is not moved.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     stop_timeout: u32,
-    /// Begin moves only at these times of day (this host's time zone); may be repeated. Outside them it waits, and plans
-    /// again when the next begins.
+    /// Start moves only in this maintenance window, in this host's time zone. May be repeated. Outside a window, the
+    /// command waits for the next one and then replans.
     #[arg(long, value_name = "HH:MM-HH:MM")]
     window: Vec<Window>,
-    /// Outside the windows, end instead of waiting.
+    /// Exit instead of waiting when no window is open.
     #[arg(long, requires = "window")]
     no_wait: bool,
-    /// Take the cluster's lock from a run that has ended without giving it back.
+    /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
 }
@@ -68,7 +68,7 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
         note_cleanup(app, &client).await?;
         return plan::show(app, &planned.plan, args.plan.json);
     }
-    // Without a majority nothing of what follows would be answered.
+    // Fail early if the cluster has no quorum, because later requests would hang.
     args.plan.target.answer(app, client.members()).await?;
     let limits = Limits {
         at_once: args.at_once,
@@ -95,17 +95,18 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
     .await
 }
 
-/// For a dry run: names the temporary instances that the real run would delete.
+/// Lists the temporary instances that a real run would delete. Used by dry runs.
 pub async fn note_cleanup(app: &App, client: &stead_incus::Client) -> Result<()> {
     for instance in rebalance::temporary_instances(client).await? {
         app.output.note(format!(
-            "{} is left from an interrupted move: the run deletes it, or the unused copy that has taken its name", one_line(instance)
+            "{} was left by an interrupted move; a real run deletes either it or the unused copy that has \
+             taken its name", one_line(instance)
         ));
     }
     Ok(())
 }
 
-/// What happens, in a line.
+/// Formats an event as one line.
 pub fn text(event: Event) -> String {
     one_line(describe(event))
 }
@@ -113,7 +114,7 @@ pub fn text(event: Event) -> String {
 fn describe(event: Event) -> String {
     match event {
         Event::Begins { planned: Move { instance, from, to, .. }, resumed } => {
-            let what = if resumed { "continuing to move" } else { "moving" };
+            let what = if resumed { "resuming the move of" } else { "moving" };
             format!("{what} {instance} from {from} to {to}")
         }
         Event::Ended { planned: Move { instance, to, .. }, outcome } => match outcome {
@@ -121,44 +122,44 @@ fn describe(event: Event) -> String {
             Outcome::Moved { downtime } => {
                 format!("{instance} is on {to}, after {:.1} s of downtime", downtime.as_secs_f64())
             }
-            Outcome::AlreadyThere => format!("{instance} is on {to} already"),
+            Outcome::AlreadyThere => format!("{instance} is already on {to}"),
             Outcome::Failed(why) => format!("{instance} was not moved: {why}"),
-            Outcome::Stranded(why) => format!("{instance} ran and is stopped: {why}"),
-            Outcome::Unfinished(why) => format!("{instance} is left to the next run: {why}"),
+            Outcome::Stranded(why) => format!("{instance} was running and is now stopped: {why}"),
+            Outcome::Unfinished(why) => format!("the move of {instance} is unfinished, and the next run resumes it: {why}"),
             Outcome::Left => format!("{instance} was not moved"),
         },
         Event::CopiesStopped { planned: Move { instance, .. }, why } => {
-            format!("{instance} is copied while it is stopped: {why}")
+            format!("{instance} must be stopped before it is copied: {why}")
         }
         Event::LacksAddress { planned: Move { instance, to, .. }, after } => {
-            format!("warning: {instance} runs on {to}, but has no IPv4 address after {} s", after.as_secs())
+            format!("warning: {instance} is running on {to} but has no IPv4 address after {} s", after.as_secs())
         }
         Event::MovesBack { planned: Move { instance, from, .. }, why } => {
             format!("moving {instance} back to {from}: {why}")
         }
         Event::Debt { instance, still: None } => {
-            format!("{instance}, which was left stopped, runs")
+            format!("{instance} had been left stopped and is running again")
         }
         Event::Debt { instance, still: Some(why) } => {
-            format!("{instance}, which was left stopped, is still stopped: {why}")
+            format!("{instance} had been left stopped and still cannot be started: {why}")
         }
         Event::WaitsForRate { planned: Move { instance, size_mib, .. }, wait } => format!(
-            "waiting {} s before {instance} is moved: it copies {} MiB",
+            "waiting {} s for the bandwidth limit before moving {instance} ({} MiB)",
             wait.as_secs_f64().ceil(),
             size_mib.unwrap_or(0)
         ),
-        Event::GoesRound => "planning again, round the members that would not take an instance".to_owned(),
+        Event::GoesRound => "replanning to avoid the members that rejected an instance".to_owned(),
         Event::Waits(who) => who,
         Event::ServerAway(why) => format!("waiting for the server: {why}"),
         Event::OutsideWindows { opens, waits } => {
             let what = if waits { "waiting until" } else { "the next one opens on" };
-            format!("outside the windows: {what} {}", opens.strftime("%A %H:%M %Z"))
+            format!("no maintenance window is open: {what} {}", opens.strftime("%A %H:%M %Z"))
         }
-        Event::WindowClosed => "the window has closed".to_owned(),
+        Event::WindowClosed => "the maintenance window has closed".to_owned(),
     }
 }
 
-/// One line of `--json`.
+/// The result of one move in the `--json` output.
 #[derive(Serialize)]
 pub struct MoveResult<'a> {
     #[serde(flatten)]
@@ -186,13 +187,13 @@ fn conclude(app: &App, report: &Report, json: bool) -> Result<Exit> {
     } else {
         let refusals = plan.report.refusals.iter().map(ToString::to_string);
         let findings = plan.report.findings.iter().map(ToString::to_string);
-        let owed = summary.owed.iter().map(|(id, why)| format!("{id} ran and is stopped: {why}"));
+        let owed = summary.owed.iter().map(|(id, why)| format!("{id} was running and is now stopped: {why}"));
         let text: String =
             refusals.chain(findings).chain(owed).map(|line| format!("{}\n", one_line(line))).collect();
         let moved = summary.moves.len() - failed - left;
         app.output.print(match summary.moves.len() {
             0 => format!("{text}nothing to move; imbalance {}\n", ratio(plan.report.imbalance.before_ppm)),
-            _ => format!("{text}{moved} moved, {failed} failed, {left} left\n"),
+            _ => format!("{text}{moved} moved, {failed} failed, {left} remaining\n"),
         })?;
     }
     Ok(Exit::success_if(summary.is_whole()))

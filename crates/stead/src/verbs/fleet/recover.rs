@@ -18,13 +18,15 @@ use stead_incus::types::Instance;
 use stead_model::NodeName;
 use stead_placement::snapshot::MemberName;
 
-/// Recover a cluster that has lost the majority of its members for good.
+/// Recover a cluster that has permanently lost its quorum.
 ///
-/// Without --lost, it says who is there. With it, it prints every command and what it does, and with --yes runs them:
-/// the member with the newest copy of the database begins anew, the others that are left join it, and the lost ones
-/// are removed. Instances on surviving members keep running, except with the LXD snap, which shuts them down. Instances
-/// of lost members are moved if their disks are on shared storage; otherwise their records are deleted. The plan names
-/// each of them. A lost member must never start again: with another lost one it would be a majority of the old cluster.
+/// Without --lost, show which members are reachable. With --lost, print the recovery plan, and with --yes, run it. The
+/// cluster restarts from the surviving member with the newest database, the other survivors rejoin, and the lost
+/// members are removed.
+///
+/// Instances on surviving members keep running, except with the LXD snap, which shuts them down. Instances on lost
+/// members are moved if their disks are on shared storage; otherwise their records are deleted. The plan lists each of
+/// them. Never start a lost member again: lost members could form a quorum of the old cluster.
 ///
 /// Example: stead fleet recover --remote lab --shell 'ssh root@{member}' --lost node2 --lost node3
 #[derive(Debug, Args)]
@@ -33,13 +35,13 @@ pub struct Recover {
     target: Target,
     #[command(flatten)]
     shell: ShellArgument,
-    /// A member that will never run again; may be repeated.
+    /// A member that is permanently gone. May be repeated.
     #[arg(long, value_name = "NAME")]
     lost: Vec<String>,
-    /// Run the commands.
+    /// Run the recovery instead of printing its plan.
     #[arg(long, requires = "lost")]
     yes: bool,
-    /// How long the cluster may take to answer again.
+    /// Time allowed for the cluster to become available again.
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     patience: u64,
 }
@@ -65,21 +67,21 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
     let copies = back_up(shell.as_ref(), &left, &folder, false).await?;
     let inventory = read_inventory(shell.as_ref(), &observed, &copies, &folder).await;
     if !args.yes {
-        // The dry run needed the backup only to read the databases.
+        // A dry run needs the backup only to read the databases.
         let _ = fs::remove_dir_all(&folder);
     }
     let plan = Plan::new(&observed, &lost, &copies, inventory?.as_ref())?;
     if !args.yes {
         app.output
-            .print(format!("{plan}nothing was changed; with --yes the commands are run, after a backup\n"))?;
+            .print(format!("{plan}nothing was changed; pass --yes to take a backup and run these commands\n"))?;
         return Ok(Exit::SUCCESS);
     }
-    app.output.note(format_args!("backed up in {}", folder.display()));
+    app.output.note(format_args!("backup saved in {}", folder.display()));
     plan.consequences().iter().for_each(|line| app.output.note(line));
     if let Some(cluster) = &args.target.cluster {
         let nodes: Vec<NodeName> = lost.iter().filter_map(|m| NodeName::new(&m.0).ok()).collect();
         for disks in lost::put_aside(&app.host.layout(cluster), &nodes).await? {
-            app.output.note(format_args!("kept until the cluster is taken down: {}", disks.display()));
+            app.output.note(format_args!("the lost node's disks are kept in {} until the cluster is taken down", disks.display()));
         }
     }
     recover(shell.as_ref(), &plan, &folder, Duration::from_secs(args.patience), &|step| {
@@ -89,16 +91,16 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
     let moved = || plan.items.iter().flatten().filter(|item| matches!(item.fate, Fate::Moved(_)));
     let mut stopped = stopped(app, &args.target, &left).await;
     stopped.retain(|i| !moved().any(|item| item.project == i.project && item.name == i.name));
-    let stopped: String = stopped.iter().map(|i| format!("{} ran and is stopped\n", i.name)).collect();
+    let stopped: String = stopped.iter().map(|i| format!("{} was running and is now stopped\n", i.name)).collect();
     let moved: String = moved().map(|item| format!("{item}\n")).collect();
     app.output.print(format!(
-        "{moved}{stopped}the cluster works again with {}; new members can join\n",
+        "{moved}{stopped}the cluster is available again with {}; new members can now join\n",
         left.iter().map(|m| m.0.as_str()).collect::<Vec<_>>().join(", ")
     ))?;
     Ok(Exit::success_if(stopped.is_empty()))
 }
 
-/// The way to run programs on members, also while the engine does not answer.
+/// Returns a shell for the members, even if the engine does not respond.
 async fn way(app: &App, args: &Recover, here: &str) -> Result<Box<dyn Shell>> {
     let cluster = args.target.cluster.as_ref();
     if cluster.is_none()
@@ -110,26 +112,27 @@ async fn way(app: &App, args: &Recover, here: &str) -> Result<Box<dyn Shell>> {
     args.shell.of_silent(app, cluster, here)
 }
 
-/// Who is there, and what can be done.
+/// Describes which members are reachable and what to do next.
 fn situation(observed: &Observed) -> String {
     let mut text = String::new();
     for (member, daemon) in &observed.daemons {
         text += &match daemon {
-            Ok(_) => format!("{member} is there\n"),
+            Ok(_) => format!("{member} is reachable\n"),
             Err(why) => format!("{member}: {why}\n"),
         };
     }
     text += match observed.holds {
-        true => "the cluster has its majority; --lost NAME removes a member that will never run again\n",
+        true => "the cluster has a quorum; use --lost NAME to remove a member that is permanently gone\n",
         false => {
-            "the cluster has no majority: start the members that are not there, and nothing is lost; name those that will never run again \
-             with --lost\n"
+            "the cluster has no quorum; start the unreachable members to recover without data loss, or \
+             name those that are permanently gone with --lost\n"
         }
     };
     text
 }
 
-/// Instances on these members that ran and do not run now, as far as the cluster can be asked from here.
+/// Returns the instances on `members` that were running and are now stopped. Empty if the cluster is unreachable from
+/// this host.
 async fn stopped(app: &App, target: &Target, members: &[MemberName]) -> Vec<Instance> {
     let Ok(client) = target.client(app).await else { return Vec::new() };
     let instances = client.instances().await.unwrap_or_default();

@@ -7,10 +7,10 @@ use crate::{
 };
 use clap::Args;
 
-/// Of a certificate's fingerprint so many digits are shown, as the engines' clients do.
+/// Length of an abbreviated fingerprint, as in the `incus` and `lxc` clients.
 const FINGERPRINT_DIGITS: usize = 12;
 
-/// List the registered clusters.
+/// List the remotes.
 #[derive(Debug, Args)]
 pub struct Remotes {
     /// Print JSON.

@@ -18,26 +18,26 @@ use stead_incus::Client;
 use stead_model::text::one_line;
 use stead_placement::snapshot::{InstanceId, MemberName};
 
-/// Remove what moves that were cut short have left on members.
+/// Remove volumes and directories left behind by interrupted moves.
 ///
-/// A member whose daemon or link fails while an instance is copied to it may keep a volume of that instance, and then
-/// refuses it; a daemon that was killed may keep the folder that it copied in. Both are listed with the commands that remove
-/// them; on members where programs can be run, they are removed.
+/// If a member's daemon or network fails while it receives an instance, the member may keep a leftover volume and
+/// reject that instance from then on. A killed daemon may also leave its transfer directory behind. With shell access,
+/// both are removed. Without it, the commands to remove them are printed.
 ///
 /// Example: stead fleet repair --remote lab --shell 'ssh root@{member}'
 #[derive(Debug, Args)]
 pub struct Repair {
-    /// The instances, as plans show them: NAME or PROJECT/NAME [default: all]
+    /// The instances to repair, as NAME or PROJECT/NAME [default: all]
     #[arg(value_name = "NAME")]
     names: Vec<String>,
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
     shell: ShellArgument,
-    /// Take the cluster's lock from a run that has ended without giving it back.
+    /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
-    /// Only print what is left over, and the commands.
+    /// List the leftovers and the commands to remove them, without changing anything.
     #[arg(long)]
     dry_run: bool,
 }
@@ -53,9 +53,9 @@ async fn run(app: &App, args: Repair) -> Result<Exit> {
     if args.dry_run {
         return remove(app, &args, &client).await;
     }
-    // Without a majority the lock would not be answered.
+    // Fail early if the cluster has no quorum, because the lock request would hang.
     args.target.answer(app, client.members()).await?;
-    // The volume of another operator's move looks like one that is left over.
+    // Take the lock, because the volume of another operator's move would look like a leftover.
     alone(app, &client, "repair", args.take_over, async |_| remove(app, &args, &client).await).await
 }
 
@@ -64,7 +64,7 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
     let (memory, tell) = (directory(app), |who: String| app.output.note(who));
     let asking = Asking { memory: Some(&memory), tell: &tell };
     let facts = args.target.answer(app, facts::gather(client, asking)).await?;
-    // No rebalance meanwhile: it may be what is at work on the volumes.
+    // The journal's lock excludes a rebalance that might be using these volumes.
     let (mut journal, past) = Journal::open(&directory(app), &facts.fingerprint)?;
     let meant = |id: &InstanceId| {
         args.names.is_empty()
@@ -111,13 +111,14 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
         app.output.note(format!("warning: {}", stead_os::chain(error)));
     }
     if found.is_empty() && copies.is_empty() {
-        text += "nothing is left over\n";
+        text += "no leftovers found\n";
     }
     app.output.print(text)?;
     Ok(Exit::success_if(left == 0 || args.dry_run))
 }
 
-/// The commands are printed only for a dry run, or if Stead cannot run them. After a failed check they could delete live data.
+/// Describes a leftover that was not removed. The commands are included only for a dry run or if Stead cannot run them,
+/// because after a failed check they could delete live data.
 fn not_removed(error: Option<RepairError>, member: &MemberName, remedy: &[Command]) -> String {
     let mut text = error.iter().map(|e| format!("not removed: {}\n", stead_os::chain(e))).collect::<String>();
     let is_manual = |e: &RepairError| matches!(e, RepairError::NoShell(_) | RepairError::Driver { .. });
@@ -125,7 +126,7 @@ fn not_removed(error: Option<RepairError>, member: &MemberName, remedy: &[Comman
         return text;
     }
     text += &format!(
-        "on {member}, these commands delete it permanently, without the checks that `repair` makes:\n"
+        "these commands delete it permanently when run on {member}, without the checks that `repair` makes:\n"
     );
     text.extend(remedy.iter().map(|command| format!("  {command}\n")));
     text

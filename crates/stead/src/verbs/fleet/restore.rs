@@ -10,14 +10,15 @@ use clap::Args;
 use stead_fleet::evacuation;
 use stead_placement::snapshot::MemberName;
 
-/// Take a member back that was evacuated, with the instances that were moved off it.
+/// Put an evacuated member back in service and move its instances back.
 ///
-/// An instance returns if placement's rules still allow it; one that cannot stays where it is, and the next `restore` tries again.
+/// An instance returns only if the placement rules still allow it. Otherwise it stays where it is, and the next
+/// `restore` tries again.
 ///
 /// Example: stead fleet restore node2 --remote lab
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// The member.
+    /// The member to restore.
     member: String,
     #[command(flatten)]
     moving: Moving,
@@ -40,7 +41,7 @@ impl Run for Restore {
             let end = match report.is_done {
                 true => format!("{member} is restored\n"),
                 false => format!(
-                    "{member} takes instances again, but some of its own are stopped or on other members\n"
+                    "{member} is back in service, but some of its instances are stopped or still on other members\n"
                 ),
             };
             conclude(app, &report, &end, self.json)

@@ -8,7 +8,7 @@ use crate::{
 use clap::Args;
 use stead_fleet::scriptlet;
 
-/// Print the scriptlet by which the server itself places new instances as `place` would; or install it there.
+/// Print or install a placement scriptlet that makes the server place new instances as `place` does.
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("change").args(["install", "remove"]))]
 pub struct Scriptlet {
@@ -16,10 +16,10 @@ pub struct Scriptlet {
     target: Target,
     #[command(flatten)]
     policy: PolicyFile,
-    /// Install it on the server.
+    /// Install the scriptlet on the server.
     #[arg(long, conflicts_with = "remove")]
     install: bool,
-    /// Remove it from the server.
+    /// Remove the scriptlet from the server.
     #[arg(long, conflicts_with = "policy")]
     remove: bool,
     /// Replace or remove a scriptlet that Stead did not write.
@@ -34,17 +34,17 @@ impl Run for Scriptlet {
             let client = self.target.client(app).await?;
             if self.remove {
                 app.output.print(match scriptlet::remove(&client, self.force).await? {
-                    true => "removed: the server places new instances by its own rule\n",
-                    false => "there is no scriptlet\n",
+                    true => "removed the scriptlet; the server now uses its default placement\n",
+                    false => "no scriptlet is installed\n",
                 })?;
                 return Ok(Exit::SUCCESS);
             }
             let text = scriptlet::generate(&client, &policy).await?;
             app.output.print(match self.install {
                 true if scriptlet::install(&client, &text, self.force).await? => {
-                    "installed: the server places new instances by it from now on\n"
+                    "installed the scriptlet; the server now uses it to place new instances\n"
                 }
-                true => "it is installed already\n",
+                true => "the scriptlet is already installed\n",
                 false => &text,
             })?;
             Ok(Exit::SUCCESS)

@@ -10,7 +10,7 @@ use clap::Args;
 use stead_fleet::{contract::Kernels, facts, facts::Asking, size::Sizes, snapshot::with_learned, usage};
 use stead_placement::Policy;
 
-/// Print what plans are made from: members and instances (JSON). `stead fleet plan --snapshot` plans from it elsewhere.
+/// Print a cluster's members and instances as JSON, for offline use with `stead fleet plan --snapshot`.
 #[derive(Debug, Args)]
 pub struct Snapshot {
     #[command(flatten)]

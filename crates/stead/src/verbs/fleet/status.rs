@@ -13,20 +13,20 @@ use stead_files::Durability;
 use stead_fleet::overview::Overview;
 use stead_placement::Policy;
 
-/// Show a cluster at a glance: its members, how full they are, and what a rebalance would change.
+/// Show a cluster's members, their resource usage, and what a rebalance would change.
 ///
-/// The exit code is that of `stead fleet health`.
+/// The exit code is the same as for `stead fleet health`.
 ///
 /// Example: stead fleet status --remote lab --html lab.html
 #[derive(Debug, Args)]
 pub struct Status {
     #[command(flatten)]
     how: Planning,
-    /// Keep showing it in the terminal, and look again every so many seconds. The arrow keys choose a member, `q` leaves.
+    /// Show a live view that refreshes at this interval. Select a member with the arrow keys and quit with `q`.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "5", conflicts_with_all = ["json", "html"],
           value_parser = clap::value_parser!(u64).range(1..))]
     watch: Option<u64>,
-    /// Write it as a page: one file without scripts, for any browser.
+    /// Write the status to a self-contained HTML file.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "json")]
     html: Option<PathBuf>,
 }
@@ -38,7 +38,7 @@ impl Run for Status {
             if !(app.context.terminals.stdin && app.context.terminals.stdout) {
                 return Err(Error::bad_input_hint(
                     "--watch needs a terminal",
-                    "`stead fleet health --watch` prints changes anywhere",
+                    "without a terminal, use `stead fleet health --watch`",
                 ));
             }
             let look = async || look(app, &self.how, &policy, &|_| {}).await;
@@ -58,10 +58,9 @@ impl Run for Status {
     }
 }
 
-/// The cluster now.
 async fn look(app: &App, how: &Planning, policy: &Policy, tell: &dyn Fn(String)) -> Result<Overview> {
     let health = health_now(app, &how.target, &how.shell).await?;
-    // Nothing but the health is known without a majority.
+    // Without a quorum, only the health is available.
     let planned = match health.quorum.holds {
         Some(true) => Some(how.made(app, &how.target.client(app).await?, policy, tell).await?),
         _ => None,

@@ -13,23 +13,23 @@ use std::{
 use stead_fleet::remote;
 use stead_model::RemoteName;
 
-/// A token is some hundred bytes, with many addresses a few thousand.
+/// A token has a few hundred bytes, or a few thousand if it lists many addresses.
 const MAX_TOKEN_BYTES: u64 = 64 << 10;
 
-/// Register a cluster under a name for `--remote`, by a one-time trust token.
+/// Add a cluster as a remote, using a one-time trust token.
 ///
-/// The token is what `incus config trust add NAME` or `lxc config trust add --name NAME` prints on a member. It is
-/// read from a file or from stdin.
+/// Create the token on a member with `incus config trust add NAME` or `lxc config trust add --name NAME`. It is read
+/// from a file or from stdin.
 ///
 /// Example: ssh node1 incus config trust add stead | stead fleet trust lab
 #[derive(Debug, Args)]
 pub struct Trust {
-    /// The name to register the cluster under.
+    /// The name for the remote, as used with `--remote`.
     name: RemoteName,
-    /// The file with the token [default: standard input]
+    /// The file that contains the token [default: standard input]
     #[arg(long, value_name = "FILE", default_value = "-", hide_default_value = true, value_hint = ValueHint::FilePath)]
     token: PathBuf,
-    /// The address of a member, if those in the token cannot be reached from here; may be repeated.
+    /// A member's address, if those in the token are unreachable from this host. May be repeated.
     #[arg(long, value_name = "HOST[:PORT]")]
     address: Vec<String>,
 }
@@ -63,8 +63,8 @@ impl Run for Trust {
                     remote::projects_named(&projects)
                 ))?;
                 app.output.note(format!(
-                    "warning: that is enough for `stead fleet health` alone. For the other commands, `stead fleet forget {name}`, and make \
-                     a token without restrictions"
+                    "warning: a restricted token is enough only for `stead fleet health`; for other \
+                     commands, run `stead fleet forget {name}` and use an unrestricted token"
                 ));
             }
         }
@@ -72,7 +72,7 @@ impl Run for Trust {
     }
 }
 
-/// The token: the last line with anything on it, since the engines' tools print a line before it.
+/// Reads the token from the last non-empty line, because the engines print a heading before it.
 fn token(app: &App, file: &Path) -> Result<String> {
     let stdin = file == Path::new("-");
     let what = match stdin {
@@ -81,7 +81,7 @@ fn token(app: &App, file: &Path) -> Result<String> {
     };
     let mut text = String::new();
     if stdin && app.context.terminals.stdin {
-        // The first line is all: a person cannot be asked to end the input.
+        // Read only one line, so that the user does not have to send EOF.
         app.output.prompt("token: ");
         io::stdin().read_line(&mut text).named_by_user(&what)?;
     } else {

@@ -22,15 +22,15 @@ use stead_incus::Endpoint;
 use stead_model::ImageName;
 use stead_placement::snapshot::MemberName;
 
-/// Pause between two tries to continue while a member is away.
+/// Retry interval while resuming an upgrade whose current member is down.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Upgrade or reboot the hosts of a cluster, one member at a time, while its instances run on the others.
+/// Upgrade or reboot a cluster's hosts one at a time while its instances run on the other members.
 ///
-/// Before each member the cluster must be well, keep its quorum without it, and have room for its instances. The member is
-/// evacuated, upgraded, waited for until it is well and part of the database again, and restored. Anything that fails ends the
-/// upgrade before the next member. The same command continues after that, and after it was killed. Ctrl-C ends it after the
-/// member whose turn it is.
+/// Before each member, the cluster must be healthy, keep its quorum without that member, and have capacity for its
+/// instances. The member is then evacuated, upgraded, and restored once it is healthy and has rejoined the database.
+/// Any failure stops the upgrade before the next member. Rerun a failed or interrupted command to resume it. Ctrl-C
+/// stops after the current member.
 ///
 /// Example: stead fleet upgrade --remote lab --shell 'ssh root@{member}' --run 'apt-get update && apt-get -y dist-upgrade' --reboot
 #[derive(Debug, Args)]
@@ -38,46 +38,48 @@ const AGAIN: Duration = Duration::from_secs(1);
 pub struct Upgrade {
     #[command(flatten)]
     moving: Moving,
-    /// A member to upgrade; may be repeated [default: all]
+    /// A member to upgrade. May be repeated [default: all]
     #[arg(long, value_name = "NAME")]
     member: Vec<String>,
-    /// Run a command line in a shell on each member. It is run again if stead is killed in the middle.
+    /// A shell command to run on each member. It must be idempotent, because it is repeated after an interruption.
     #[arg(long, value_name = "COMMAND")]
     run: Option<String>,
-    /// Boot another image, in a --cluster of Stead's.
+    /// Boot each member from this Stead image. Requires --cluster.
     #[arg(long, value_name = "NAME", requires = "cluster")]
     image: Option<ImageName>,
     /// Reboot each member.
     #[arg(long)]
     reboot: bool,
-    /// Leave out members that run their newest kernel.
+    /// Skip members that already run their newest installed kernel.
     #[arg(long)]
     only_needed: bool,
-    /// Run a command line on this host before each member; {member} is its name. If it fails, the upgrade ends.
+    /// A shell command to run on this host before each member, with {member} replaced by its name. A failure stops the
+    /// upgrade.
     #[arg(long, value_name = "COMMAND")]
     before: Option<String>,
-    /// The same after each member.
+    /// Like --before, but runs after each member.
     #[arg(long, value_name = "COMMAND")]
     after: Option<String>,
-    /// Pause between two members.
+    /// Time to pause between members.
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     pause: u64,
-    /// Stop instances that cannot be moved; they start again when their member is restored.
+    /// Stop instances that cannot be moved. They are started again when their member is restored.
     #[arg(long)]
     stop: bool,
-    /// Begin with a member only at these times of day (this host's time zone); may be repeated. Outside them it waits.
+    /// Start on a member only in this maintenance window, in this host's time zone. May be repeated. Outside a window,
+    /// the command waits.
     #[arg(long, value_name = "HH:MM-HH:MM")]
     window: Vec<Window>,
-    /// Outside the windows, end instead of waiting.
+    /// Exit instead of waiting when no window is open.
     #[arg(long, requires = "window")]
     no_wait: bool,
-    /// How long a member may take to be well again.
+    /// Time allowed for a member to become healthy again.
     #[arg(long, value_name = "SECONDS", default_value_t = 900)]
     patience: u64,
-    /// Forget an upgrade that did not end, and begin with the first member.
+    /// Discard an unfinished upgrade and start again with the first member.
     #[arg(long)]
     anew: bool,
-    /// Only print the plan.
+    /// Print the plan without changing anything.
     #[arg(long)]
     dry_run: bool,
     /// Print JSON.
@@ -92,7 +94,7 @@ impl Run for Upgrade {
 }
 
 async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
-    // The image is booted after the evacuation and after --run, which cannot be undone.
+    // Check the image now, because it is booted only after the evacuation and after --run, which cannot be undone.
     if let Some(image) = &args.image {
         check_image(app, &args.moving.target, image)?;
     }
@@ -107,7 +109,7 @@ async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
         only_needed: args.only_needed,
         stop_stuck: args.stop,
     };
-    // A killed run may have just begun to reboot a member, even the one that is asked.
+    // An interrupted run may have just started rebooting a member, possibly the one that handles our requests.
     let away = taken_away(&directory(app), &wanted).filter(|_| !args.anew && !args.dry_run);
     let (began, mut told) = (Instant::now(), String::new());
     loop {
@@ -160,8 +162,8 @@ async fn attempt(app: &App, args: &Upgrade, wanted: &Wanted, has_lock: &Cell<boo
     conclude(app, &report, args.json)
 }
 
-/// Programs must run on the members, which must survive a reboot; and none of them may be this host, which would end this run with
-/// its reboot.
+/// Checks that every affected member has shell access and keeps its state across a reboot, and that this host is not
+/// among those to reboot.
 async fn is_possible(work: &Work, hosts: &Hosts<'_>, wanted: &Wanted) -> Result<()> {
     let concerns = |member: &str| wanted.members.is_empty() || wanted.members.iter().any(|m| m.0 == member);
     let members = work.client.members().await?;
@@ -170,16 +172,16 @@ async fn is_possible(work: &Work, hosts: &Hosts<'_>, wanted: &Wanted) -> Result<
         let own = work.client.server_info().await?.environment.server_name.clone();
         if wanted.reboot && concerns(&own) {
             return Err(Error::bad_input_hint(
-                format!("this host is {own}, whose reboot would end this run"),
-                "run it on another host, with --remote; or name the other members with --member",
+                format!("this host is the member {own}, and rebooting it would kill the upgrade"),
+                "run the command from another host with --remote, or select the other members with --member",
             ));
         }
     }
     for member in names {
         if !work.shell.reaches(member) {
             return Err(Error::bad_input_hint(
-                format!("there is no way to run programs on {member}"),
-                "give one: --shell 'ssh root@{member}'",
+                format!("no shell access to {member}"),
+                "provide shell access, for example with --shell 'ssh root@{member}'",
             ));
         }
         if wanted.reboot || wanted.image.is_some() {
@@ -189,10 +191,10 @@ async fn is_possible(work: &Work, hosts: &Hosts<'_>, wanted: &Wanted) -> Result<
     Ok(())
 }
 
-/// What happens, in a line.
+/// Formats an event as one line.
 fn line(event: Event) -> String {
     match event {
-        Event::Continues(member) => format!("continuing with {member}"),
+        Event::Continues(member) => format!("resuming the upgrade at {member}"),
         Event::Begins(member, step) => format!("{member}: {step}"),
         Event::Moves(event) => text(event),
         Event::Waits(member, why) => format!("waiting for {member}: {why}"),
@@ -213,10 +215,10 @@ fn conclude(app: &App, report: &Report, json: bool) -> Result<Exit> {
     } else {
         let staying: String = report.staying.iter().map(|(_, why)| format!("{why}\n")).collect();
         let left = report.left.len();
-        app.output.print(format!("{staying}{} upgraded, {left} left\n", report.done.len()))?;
+        app.output.print(format!("{staying}{} upgraded, {left} remaining\n", report.done.len()))?;
         if left > 0 {
             app.output
-                .note("the same command continues with them; with --anew it begins with the first member");
+                .note("rerun the command to continue with the remaining members, or pass --restart to start over");
         }
     }
     Ok(Exit::success_if(report.left.is_empty() && report.staying.is_empty()))

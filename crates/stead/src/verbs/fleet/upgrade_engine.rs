@@ -17,18 +17,18 @@ use stead_fleet::{
 use stead_incus::Client;
 use stead_model::ImageName;
 
-/// How long a cluster may take to list its members before it counts as blocked.
+/// A cluster that takes longer than this to list its members counts as blocked.
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// Upgrade the engine of a cluster to another version, on all members together.
+/// Upgrade Incus or LXD to a new version on all members of a cluster.
 ///
-/// Members with a newer version wait until all have it, and the API does not answer meanwhile. So the cluster must be
-/// well, its database is backed up, and the new version is made ready on all members (--stage). Then one member goes
-/// first, and when it has started, all others follow at the same time. At the end it says for how long the API was
-/// blocked. The same command continues after an error, and after it was killed.
+/// Upgraded members wait until all members have the new version, and the API is unavailable during that time. The
+/// command therefore requires a healthy cluster, backs up its database, and prepares the new version on all members
+/// (--stage). One member is upgraded first. Once it has started, the others follow in parallel. The total API downtime
+/// is reported at the end. Rerun a failed or interrupted command to resume it.
 ///
-/// Example: stead fleet upgrade-engine --remote lab --shell 'ssh root@{member}' --stage 'apt-get update && apt-get -y --download-only
-/// install incus' --run 'apt-get -y install incus'
+/// Example: stead fleet upgrade-engine --remote lab --shell 'ssh root@{member}' --stage 'apt-get update && apt-get -y
+/// --download-only install incus' --run 'apt-get -y install incus'
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("how").required(true).args(["run", "image"]))]
 pub struct UpgradeEngine {
@@ -36,30 +36,30 @@ pub struct UpgradeEngine {
     target: Target,
     #[command(flatten)]
     shell: ShellArgument,
-    /// Run a command line in a shell on each member, which installs the new version and restarts the engine. It is
-    /// run again if stead is killed in the middle.
+    /// A shell command that installs the new version on a member and restarts the engine. It must be idempotent,
+    /// because it is repeated after an interruption.
     #[arg(long, value_name = "COMMAND")]
     run: Option<String>,
-    /// Boot another image, in a --cluster of Stead's.
+    /// Boot each member from this Stead image. Requires --cluster.
     #[arg(long, value_name = "NAME", requires = "cluster")]
     image: Option<ImageName>,
-    /// Before that, run a command line on all members that makes the new version ready, such as a download.
+    /// A shell command to run on all members first to prepare the new version, such as a download.
     #[arg(long, value_name = "COMMAND", requires = "run")]
     stage: Option<String>,
-    /// How long members may take to be well again.
+    /// Time allowed for the members to become healthy again.
     #[arg(long, value_name = "SECONDS", default_value_t = 900)]
     patience: u64,
-    /// After this time, let the others go on without members that are not back. They stay members, and work again
-    /// once they have the new version.
+    /// Continue without members that have not come back after this time. They stay in the cluster and rejoin once they
+    /// have the new version.
     #[arg(long, value_name = "SECONDS")]
     give_up_after: Option<u64>,
-    /// Forget an upgrade that did not end.
+    /// Discard an unfinished upgrade and start over.
     #[arg(long)]
     anew: bool,
-    /// Take the cluster's lock from a run that has ended without giving it back.
+    /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
-    /// Only print the plan.
+    /// Print the plan without changing anything.
     #[arg(long)]
     dry_run: bool,
     /// Print JSON.
@@ -77,7 +77,7 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
     let wanted = wanted(app, &args)?;
     let label = args.target.label();
     let progress = directory(app).join(format!("{label}.version"));
-    // While members wait for each other, only an upgrade that was begun can go on.
+    // While members wait for each other the API is blocked, and only an unfinished upgrade can be resumed.
     let client = match args.target.client(app).await {
         Ok(client) => answers(&client).await.then_some(client),
         Err(e) if e.is_bad_input() => return Err(e),
@@ -91,11 +91,11 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
             args.shell.of_silent(app, cluster, &rustix::system::uname().nodename().to_string_lossy())?
         }
         None => {
-            return Err(Error::failed_hint("the cluster does not answer", "`stead fleet health` says why"));
+            return Err(Error::failed_hint("the cluster is not responding", "run `stead fleet health` to find the cause"));
         }
     };
     let hosts = Hosts { app, target: &args.target, argument: &args.shell, shell: shell.as_ref() };
-    // The run that began has asked them; now some may be away.
+    // Skip this check when resuming: the first run has done it, and some members may be down now.
     if let Some(client) = client.as_ref().filter(|_| args.image.is_some() && !is_begun) {
         for member in client.members().await? {
             hosts.must_keep_state(&member.server_name).await?;
@@ -128,17 +128,17 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
             upgraded().await
         });
         match locked.await {
-            // A member was upgraded by accident, and waits for the others.
+            // A member was upgraded by accident and is waiting for the others.
             Err(e) if !has_lock.get() && e.source_as().is_some_and(LockError::is_for_nobody) => {
                 app.output.note(
-                    "going on without the cluster's lock, which nobody can take while a member is starting",
+                    "continuing without the cluster lock, which cannot be acquired while a member is starting",
                 );
             }
             report => return conclude(app, &report?, args.json),
         }
     }
     let report = upgraded().await?;
-    // A killed run has left the cluster's lock, which is this run's as soon as the cluster answers.
+    // Release the lock that the interrupted run left, now that the cluster responds again.
     let client = args.target.client(app).await?;
     alone(app, &client, "upgrade-engine", args.take_over, async |_| Ok(())).await?;
     conclude(app, &report, args.json)
@@ -148,7 +148,7 @@ async fn answers(client: &Client) -> bool {
     matches!(tokio::time::timeout(ANSWER, client.members()).await, Ok(Ok(_)))
 }
 
-/// What was asked for; an image must have the cluster's engine.
+/// Builds the upgrade options, and checks that an image contains the cluster's engine.
 fn wanted(app: &App, args: &UpgradeEngine) -> Result<Wanted> {
     let (way, version) = match (&args.run, &args.image) {
         (_, Some(image)) => (How::Image { name: image.to_string() }, check_image(app, &args.target, image)?),
@@ -157,15 +157,15 @@ fn wanted(app: &App, args: &UpgradeEngine) -> Result<Wanted> {
     Ok(Wanted { stage: args.stage.clone(), way, version })
 }
 
-/// What happens, in a line.
+/// Formats an event as one line.
 fn line(event: Event) -> String {
     match event {
-        Event::Continues => "continuing".to_owned(),
+        Event::Continues => "resuming the upgrade".to_owned(),
         Event::Begins(step) => step.to_string(),
         Event::Fails(why) => format!("failed: {why}"),
         Event::Waits(why) => format!("waiting: {why}"),
         Event::Leaves(members) => {
-            format!("going on without {}; the others notice within a minute", list(&members))
+            format!("continuing without {}; the other members will notice within a minute", list(&members))
         }
     }
 }
@@ -181,11 +181,11 @@ fn conclude(app: &App, report: &Report, json: bool) -> Result<Exit> {
     let at_least = if *saw_all { "" } else { "at least " };
     let seconds = *blocked_ms as f64 / 1000.0;
     let mut text =
-        format!("upgraded from {from} to {to}; the API was blocked for {at_least}{seconds:.1} s\n");
+        format!("upgraded from {from} to {to}; the API was unavailable for {at_least}{seconds:.1} s\n");
     if !left.is_empty() {
-        text += &format!("{} did not come back, and must have {to} to be a member again\n", list(left));
+        text += &format!("{} did not come back and must be upgraded to {to} to rejoin the cluster\n", list(left));
     }
     app.output.print(text)?;
-    app.output.note(format_args!("the database of before is in {}", backup.display()));
+    app.output.note(format_args!("the backup from before the upgrade is in {}", backup.display()));
     Ok(Exit::success_if(left.is_empty()))
 }

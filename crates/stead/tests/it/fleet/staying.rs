@@ -1,5 +1,5 @@
-//! Instances that cannot leave their member, on a real engine: each is named with its reason, is stopped only on request, and
-//! runs again after `restore`, even if another one fails to start.
+//! Tests instances that cannot leave their member, on a real engine. Each is reported with its reason, is stopped only
+//! on request, and runs again after `restore` even if another one fails to start.
 
 use super::{
     Fleet,
@@ -7,7 +7,7 @@ use super::{
 };
 use stead_incus::Dialect;
 
-/// Needs the cluster of [`super::twins`].
+/// Needs the cluster that the differential test sets up.
 pub fn tied_instances_stay_and_start_again(f: &Fleet) {
     let fleet = |args: &[&str]| {
         let said = f.w.stead(&[&["fleet"], args, &["node1", "--cluster", f.name]].concat());
@@ -20,7 +20,7 @@ pub fn tied_instances_stay_and_start_again(f: &Fleet) {
         all.into_iter().filter(|i| i.status == "Running").map(|i| i.name).collect::<Vec<_>>().join(" ")
     };
     let is_lxd = f.client.dialect() == Dialect::Lxd;
-    // The engine restores in the order of names or of creation, so this instance is its first.
+    // The engine restores instances by name or by age, so this one comes first either way.
     f.create("a-broken", "node1", &[("cluster.evacuate", "stop")]);
     for name in ["backup", "proxy", "volume"] {
         f.create(name, "node1", &[]);
@@ -38,7 +38,7 @@ pub fn tied_instances_stay_and_start_again(f: &Fleet) {
     run(f, "config device set forward eth0 ipv4.address=10.77.0.50");
     run(f, "network forward create managed 192.0.2.1 target_address=10.77.0.50 --target node1");
     run(f, "start forward");
-    // The engine kills an instance that misses the shutdown signal, by default only after 30 s.
+    // Shorten the default 30 s after which the engine kills an instance that ignores the shutdown signal.
     run(f, "profile set default boot.host_shutdown_timeout=2");
     let all = running();
 
@@ -50,7 +50,7 @@ pub fn tied_instances_stay_and_start_again(f: &Fleet) {
         assert!(refused.stderr.contains(reason), "{reason}");
     }
     if is_lxd {
-        // LXD 5.0.2 has no evacuation mode, and would move this instance by itself.
+        // LXD 5.0.2 has no evacuation mode and would move this instance itself.
         let refused = fleet(&["evacuate", "--stop"]);
         assert!(refused.code == 1 && refused.stderr.contains("in place: forward"));
         run(f, "config set forward cluster.evacuate=stop");
@@ -61,7 +61,7 @@ pub fn tied_instances_stay_and_start_again(f: &Fleet) {
 
     cli(f, &["config", "set", "a-broken", "raw.lxc", "lxc.hook.pre-start = /bin/false"]);
     let restored = fleet(&["restore"]);
-    assert!(restored.code == 1 && restored.stdout.contains("a-broken ran and is stopped"));
+    assert!(restored.code == 1 && restored.stdout.contains("a-broken was running and is now stopped"));
     assert_eq!(running().split(' ').filter(|name| *name != "a-broken").count(), 4);
     run(f, "config unset a-broken raw.lxc");
     assert_eq!(fleet(&["restore"]).code, 0);

@@ -23,7 +23,7 @@ use stead_incus::{
 use stead_testkit::{host::has_time, image, parts::Parts, wait::SOON};
 
 const SEED: u64 = 0x5eed;
-/// How many pairs exist at the same time.
+/// Number of pairs that exist at the same time.
 const BATCH: usize = 6;
 
 /// Gets an address by DHCP, and writes a file during shutdown, which a move must not lose.
@@ -119,7 +119,8 @@ impl Spec {
             && self.settings.iter().all(|setting| COPIED_SETTINGS.contains(setting))
     }
 
-    /// Each property is unusual in one of four instances, so that many differ from a copyable one in a single property.
+    /// Each property gets an unusual value with probability 1/4, so many instances differ from a copyable one in just
+    /// one property.
     fn random(random: &mut Random, dialect: Dialect) -> Self {
         fn pick<T: Copy>(random: &mut Random, usual: &[T], unusual: &[T]) -> T {
             let from = if random.below(4) == 0 { unusual } else { usual };
@@ -263,13 +264,13 @@ impl Twin<'_> {
             self.spec.nic == Nic::Masked || !facts["guest/address"].is_empty()
         });
         if self.spec.nic == Nic::Managed {
-            // Each member's DHCP server picks a dynamic address by itself.
+            // Each member's DHCP server assigns dynamic addresses independently.
             facts.remove("guest/address");
         }
         facts
     }
 
-    /// The whole record of the instance, its snapshots and its root volume.
+    /// Returns the complete record of the instance, its snapshots and its root volume.
     fn engine_facts(&self) -> Facts {
         let Self { f, spec, name, .. } = self;
         let get = |path: String| f.runtime.block_on(f.client.fetch::<Value>(&Request::get(path))).unwrap();
@@ -334,7 +335,8 @@ fn differences(engine: [&Facts; 2], stead: [&Facts; 2]) -> Vec<String> {
     keys.into_iter().filter_map(differs).collect()
 }
 
-/// Moves one batch both ways. Returns the differences, and how many instances Stead moved by copy and refresh.
+/// Moves one batch with both methods. Returns the differences and the number of instances that Stead moved by copy and
+/// refresh.
 fn compare(f: &Fleet, specs: &[Spec]) -> (Vec<String>, usize) {
     let twin = |n: usize, side: usize| Twin {
         f,
@@ -359,7 +361,7 @@ fn compare(f: &Fleet, specs: &[Spec]) -> (Vec<String>, usize) {
     let said = f.w.stead(&["fleet", "rebalance", "--cluster", f.name, "--policy", &drain, "--at-once", "2"]);
     println!("{}{}", said.stderr, said.stdout);
     assert_eq!(said.code, 0, "{specs:#?}");
-    assert_eq!(f.instances().len(), twins.len(), "a temporary instance is left");
+    assert_eq!(f.instances().len(), twins.len(), "a temporary instance was left behind");
 
     let observe_after = |twin: &Twin<'_>| {
         let mut facts = twin.engine_facts();
@@ -375,7 +377,7 @@ fn compare(f: &Fleet, specs: &[Spec]) -> (Vec<String>, usize) {
     let (mut found, mut copied) = (Vec::new(), 0);
     for (n, spec) in specs.iter().enumerate() {
         let (e, s) = (2 * n, 2 * n + 1);
-        let by_engine = said.stderr.contains(&format!("{} is copied while it is stopped", twins[s].name));
+        let by_engine = said.stderr.contains(&format!("{} must be stopped before it is copied", twins[s].name));
         if f.client.dialect() == Dialect::Incus && spec.status == "Running" && !by_engine {
             copied += 1;
             // The documented difference: the API cannot set the creation date of a copy.
@@ -416,19 +418,20 @@ pub fn cli(f: &Fleet, args: &[&str]) -> String {
     f.w.exec(f.name, "node1", &[&[f.client.dialect().client()], args].concat())
 }
 
-/// The same for a command line whose arguments contain no spaces.
+/// Like [`cli`], for a command line whose arguments contain no spaces.
 #[track_caller]
 pub fn run(f: &Fleet, line: &str) -> String {
     cli(f, &line.split(' ').collect::<Vec<_>>())
 }
 
-/// The unmanaged bridge of the default profile.
+/// Returns the unmanaged bridge of the default profile.
 fn bridge(f: &Fleet) -> String {
     f.runtime.block_on(f.client.profile("default", "default")).unwrap().value.devices["eth0"]["parent"]
         .clone()
 }
 
-/// Two members, so that every move has the same target, with the projects, profiles, pool and network that specs refer to.
+/// Starts a cluster with the projects, profiles, pool and network that the specs use. It has two members, so every move
+/// has the same target.
 fn cluster(test: &str, name: &'static str, image: &str, network: u8) -> Option<Fleet> {
     let w = World::new(test, &[image])?;
     let yaml = format!(
@@ -488,7 +491,7 @@ fn moves_equal_those_of(test: &str, name: &'static str, image: &str, network: u8
         false => parts.skip("tied instances stay", "`make faults` runs it"),
     }
     f.runtime.block_on(engine::remove_all(&f.client));
-    parts.run("twins", || twins(&f));
+    parts.run("differential", || twins(&f));
     parts.end();
     f.w.down(f.name);
 }

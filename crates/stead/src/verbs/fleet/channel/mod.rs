@@ -1,5 +1,4 @@
-//! `stead fleet channel`: aliases of images that move when an operator says so; a file each verb. Here: what they are
-//! asked for.
+//! `stead fleet channel`: the list of subcommands and their shared arguments.
 
 mod promote;
 mod rebuild;
@@ -22,9 +21,10 @@ use stead_fleet::{
 use stead_incus::Client;
 use stead_model::RemoteName;
 
-/// Keep aliases of images, as alpine/stable, at the version that you choose, and see who runs an older one.
+/// Manage image channels: aliases such as alpine/stable that stay on the version you choose.
 ///
-/// `incus launch alpine/stable` and Terraform use a channel as any alias. Its history is kept in the cluster.
+/// `incus launch alpine/stable` and Terraform use a channel like any other image alias. Its version history is stored
+/// in the cluster.
 #[derive(Debug, Args)]
 pub struct Channel {
     #[command(subcommand)]
@@ -46,12 +46,12 @@ impl Run for Channel {
     }
 }
 
-/// Where channels are.
+/// The cluster and project of a channel command.
 #[derive(Debug, Args)]
 struct Place {
     #[command(flatten)]
     target: Target,
-    /// The project whose instances use them.
+    /// The project whose instances use the channels.
     #[arg(long, value_name = "NAME", default_value = "default")]
     project: String,
     /// Print JSON.
@@ -62,7 +62,7 @@ struct Place {
 impl Place {
     async fn client(&self, app: &App) -> Result<Client> {
         let client = self.target.client(app).await?;
-        // Without a majority nothing of what follows would be answered.
+        // Fail early if the cluster has no quorum, because later requests would hang.
         self.target.answer(app, client.projects()).await?;
         Ok(client)
     }
@@ -71,7 +71,7 @@ impl Place {
     }
 }
 
-/// Another cluster: one that trusts this host, else one of this host.
+/// Connects to a source cluster by name, preferring a remote over a local cluster.
 async fn other(app: &App, name: &RemoteName) -> Result<Client> {
     match remotes(app).get(name) {
         Ok(remote) => Ok(remote.connect().await?),
@@ -86,13 +86,12 @@ async fn other(app: &App, name: &RemoteName) -> Result<Client> {
     }
 }
 
-/// The present time.
 fn now() -> Timestamp {
-    // To the second: it is read by people.
+    // Truncate to seconds for readability.
     Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default()
 }
 
-/// Says where a channel has gone.
+/// Prints the result of moving a channel.
 fn tell(app: &App, moved: &Moved, json: bool) -> Result<Exit> {
     if json {
         app.output.json(moved)?;
@@ -100,9 +99,9 @@ fn tell(app: &App, moved: &Moved, json: bool) -> Result<Exit> {
     }
     let Moved { channel, from, to } = moved;
     app.output.print(match from {
-        Some(from) if from == to => format!("{channel} is {} already\n", short(to)),
+        Some(from) if from == to => format!("{channel} already points to {}\n", short(to)),
         Some(from) => format!("{channel}: {} -> {}\n", short(from), short(to)),
-        None => format!("{channel} is {}\n", short(to)),
+        None => format!("{channel} now points to {}\n", short(to)),
     })?;
     Ok(Exit::SUCCESS)
 }

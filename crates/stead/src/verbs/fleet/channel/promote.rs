@@ -8,14 +8,14 @@ use crate::{
 use clap::Args;
 use stead_fleet::channel::ChannelName;
 
-/// Move a channel to the image that another one has now.
+/// Point a channel at the current image of another channel.
 ///
 /// Example: stead fleet channel promote alpine/testing alpine/stable --remote lab
 #[derive(Debug, Args)]
 pub struct Promote {
-    /// The channel that has the image.
+    /// The source channel.
     from: ChannelName,
-    /// The channel that gets it.
+    /// The channel to update.
     to: ChannelName,
     #[command(flatten)]
     place: Place,

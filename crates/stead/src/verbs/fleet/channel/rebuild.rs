@@ -14,30 +14,31 @@ use stead_fleet::channel::{
     short,
 };
 
-/// Make instances anew from the present version of their channel, one after the other.
+/// Rebuild instances from their channel's current image, one at a time.
 ///
-/// Only instances that say that their root disk holds no data: user.stead.rebuild=true. Settings, addresses and
-/// attached volumes stay. The image is tested first. A copy is kept until the instance runs again, and has an address if it had one; if it does
-/// not, it goes back to its old image, and no other instance is touched. Run again after it was killed, it continues.
+/// Only instances with user.stead.rebuild=true are rebuilt, because a rebuild erases the root disk. Settings, addresses
+/// and attached volumes are kept. The image is tested first, and a copy of each instance is kept until it is running
+/// again, with an address if it had one. If an instance fails, it is rolled back to its old image and the command
+/// stops. Rerun an interrupted command to resume it.
 ///
 /// Example: stead fleet channel rebuild alpine/stable --remote lab
 #[derive(Debug, Args)]
 pub struct Rebuild {
-    /// The channel.
+    /// The channel to rebuild from.
     channel: ChannelName,
-    /// Only these instances [default: all that follow the channel and have another version]
+    /// The instances to rebuild [default: all outdated instances that follow the channel]
     #[arg(value_name = "INSTANCE")]
     instances: Vec<String>,
-    /// How long an instance may take to shut down; one that takes longer is not rebuilt.
+    /// Time allowed for an instance to shut down. An instance that takes longer is not rebuilt.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     stop_timeout: u32,
-    /// How long an instance must run from its new image before the next one is rebuilt.
+    /// Time for which a rebuilt instance must keep running before the next one is rebuilt.
     #[arg(long, value_name = "SECONDS", default_value_t = 3)]
     settle: u32,
-    /// Take the cluster's lock from a run that has ended without giving it back.
+    /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
-    /// Only print what would be done.
+    /// Print the plan without changing anything.
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -67,7 +68,7 @@ impl Run for Rebuild {
                     app.output.note(match event {
                         Event::Begins(instance) => format!("rebuilding {instance}"),
                         Event::Restores(instance) => format!("restoring {instance} from its copy"),
-                        Event::Done(instance) => format!("{instance} has image {}", short(&plan.image)),
+                        Event::Done(instance) => format!("{instance} now has image {}", short(&plan.image)),
                     });
                 };
                 let left = channels.rebuild(&plan, pace, stop, &tell).await?;
@@ -80,8 +81,8 @@ impl Run for Rebuild {
                 let all = serde_json::json!({ "done": done, "left": left, "staying": staying });
                 app.output.json(&all)?;
             } else {
-                let staying = staying.iter().map(|(id, why)| format!("{id} stays: {why}\n"));
-                let end = format!("{} rebuilt, {} left\n", done.len(), left.len());
+                let staying = staying.iter().map(|(id, why)| format!("{id} is skipped: {why}\n"));
+                let end = format!("{} rebuilt, {} remaining\n", done.len(), left.len());
                 app.output.print(staying.chain([end]).collect::<String>())?;
             }
             Ok(Exit::success_if(left.is_empty()))
@@ -95,7 +96,7 @@ fn text(plan: &Plan) -> String {
         .instances
         .iter()
         .map(|id| format!("{id}: rebuild from {image}, which deletes the contents of its root disk\n"));
-    let staying = plan.staying.iter().map(|(id, why)| format!("{id} stays: {why}\n"));
+    let staying = plan.staying.iter().map(|(id, why)| format!("{id} is skipped: {why}\n"));
     let text: String = rebuilt.chain(staying).collect();
-    if text.is_empty() { format!("every instance of {} has image {image}\n", plan.channel) } else { text }
+    if text.is_empty() { format!("every instance of {} already has image {image}\n", plan.channel) } else { text }
 }

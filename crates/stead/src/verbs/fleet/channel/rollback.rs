@@ -8,12 +8,12 @@ use crate::{
 use clap::Args;
 use stead_fleet::channel::ChannelName;
 
-/// Move a channel back to the version before the present one; again, to the one before that.
+/// Point a channel back at its previous version. Repeat to go back further.
 ///
 /// Example: stead fleet channel rollback alpine/stable --remote lab
 #[derive(Debug, Args)]
 pub struct Rollback {
-    /// The channel.
+    /// The channel to roll back.
     channel: ChannelName,
     #[command(flatten)]
     place: Place,

@@ -11,37 +11,36 @@ use stead_fleet::channel::{ChannelName, Channels};
 use stead_incus::{Dialect, types::InstanceKind};
 use stead_model::{ImageName, RemoteName};
 
-/// Move a channel to an image, and make the channel if there is none.
+/// Point a channel at an image, creating the channel if needed.
 ///
-/// The alias moves last, when the image is complete. From then on nothing but these verbs moves it: the image's own
-/// updates end.
+/// The alias is moved only after the image is complete. Auto-update is disabled for the image, so that only channel
+/// commands move the alias.
 ///
 /// Example: stead fleet channel set alpine/stable images:alpine/3.21 --remote lab
 #[derive(Debug, Args)]
 pub struct Set {
-    /// The channel.
+    /// The channel to set.
     channel: ChannelName,
-    /// An alias or fingerprint on the cluster; images:ALIAS or https://SERVER:ALIAS of an image server; or
-    /// store:NAME, an image of Stead's on this host.
+    /// An alias or fingerprint on the cluster, images:ALIAS or https://SERVER:ALIAS for an image server, or store:NAME
+    /// for a Stead image on this host.
     image: String,
-    /// Copy the image from another cluster, by way of this host: a registered one, or one of this host.
+    /// Copy the image through this host from another cluster, which may be a remote or a local cluster.
     #[arg(long, value_name = "NAME")]
     from: Option<RemoteName>,
-    /// Fetch an image of virtual machines from an image server.
+    /// Download the virtual machine variant from the image server.
     #[arg(long)]
     vm: bool,
     #[command(flatten)]
     place: Place,
 }
 
-/// Where an image comes from.
 #[derive(Debug, PartialEq, Eq)]
 enum Source<'a> {
-    /// It is on the cluster.
+    /// An alias or fingerprint on the cluster.
     Here(&'a str),
-    /// A public image server and an alias there.
+    /// The URL of a public image server, and an alias on it.
     Server(&'a str, &'a str),
-    /// An image of Stead's.
+    /// An image in the local store.
     Store(&'a str),
 }
 
@@ -57,7 +56,7 @@ impl<'a> Source<'a> {
             Some((server, _)) => {
                 return Err(Error::bad_input_hint(
                     format!("{server:?} is not an image server"),
-                    "write images:ALIAS, https://SERVER:ALIAS or store:NAME; --from names another cluster",
+                    "use images:ALIAS, https://SERVER:ALIAS or store:NAME, or pass --from to copy from another cluster",
                 ));
             }
         })
@@ -77,7 +76,7 @@ impl Run for Set {
                     let from = other(app, from).await?;
                     let from = Channels::of(&from, &self.place.project).await?;
                     let folder = directory(app);
-                    stead_files::private_dir(&folder).context(format!("cannot make {}", folder.display()))?;
+                    stead_files::private_dir(&folder).context(format!("cannot create {}", folder.display()))?;
                     channels.copy(&from, &self.image, &folder).await?
                 }
                 None => match Source::parse(&self.image, client.dialect())? {
@@ -96,12 +95,12 @@ impl Run for Set {
     }
 }
 
-/// The fingerprint of one of Stead's images, once it is on the cluster.
+/// Uploads an image from the local store and returns its fingerprint.
 async fn uploaded(app: &App, channels: &Channels<'_>, name: &ImageName) -> Result<String> {
     let store = app.host.store()?;
     let (_, manifest) = store.manifest(name)?;
     let Some(instance) = &manifest.instance else {
-        return Err(Error::bad_input(format!("image {name} is not one of a system container")));
+        return Err(Error::bad_input(format!("image {name} is not a system container image")));
     };
     let (metadata, rootfs) = (store.blob(&instance.metadata.digest), store.blob(&instance.rootfs.digest));
     Ok(channels.upload(&metadata, &rootfs).await?)

@@ -9,9 +9,9 @@ use crate::{
 use clap::Args;
 use stead_fleet::channel::{self, Follower, record::Lag, short};
 
-/// Show the channels, and which instances run another version than theirs.
+/// List the channels and the instances that are not on their channel's current image.
 ///
-/// An instance follows the channel whose image it was made from, or that `user.stead.channel` names.
+/// An instance follows the channel named in `user.stead.channel`, or else the channel that contains its base image.
 ///
 /// Example: stead fleet channel status --remote lab
 #[derive(Debug, Args)]
@@ -36,7 +36,7 @@ impl Run for Status {
 
 fn text(status: &channel::Status) -> String {
     if status.channels.is_empty() {
-        return "there are no channels; `stead fleet channel set` makes one\n".to_owned();
+        return "no channels; create one with `stead fleet channel set`\n".to_owned();
     }
     let shown = |image: &Option<String>| image.as_deref().map_or("-", short).to_owned();
     let rows = status.channels.iter().map(|c| {
@@ -51,7 +51,7 @@ fn text(status: &channel::Status) -> String {
             old.to_string(),
         ]
     });
-    let header = ["CHANNEL", "IMAGE", "SINCE", "BEFORE", "INSTANCES", "OTHERWISE"];
+    let header = ["CHANNEL", "IMAGE", "SINCE", "PREVIOUS", "INSTANCES", "OUTDATED"];
     let mut text = output::table(&header, &rows.collect::<Vec<_>>());
     let old: Vec<&Follower> = status.followers.iter().filter(|f| f.lag != Lag::None).collect();
     if !old.is_empty() {
@@ -61,7 +61,7 @@ fn text(status: &channel::Status) -> String {
                 Lag::Behind(1) => "1 version behind".to_owned(),
                 Lag::Behind(n) => format!("{n} versions behind"),
                 Lag::Withdrawn => "rolled back".to_owned(),
-                Lag::Foreign => "none of the channel's".to_owned(),
+                Lag::Foreign => "not in the channel".to_owned(),
             };
             let may = if f.may_be_rebuilt { "yes" } else { "no" };
             vec![
@@ -72,7 +72,7 @@ fn text(status: &channel::Status) -> String {
                 may.to_owned(),
             ]
         });
-        let header = ["INSTANCE", "CHANNEL", "IMAGE", "", "MAY BE REBUILT"];
+        let header = ["INSTANCE", "CHANNEL", "IMAGE", "", "REBUILDABLE"];
         text += &format!("\n{}", output::table(&header, &rows.collect::<Vec<_>>()));
     }
     text

@@ -10,18 +10,18 @@ use clap::Args;
 use stead_fleet::channel::{ChannelName, Channels, short};
 use stead_model::RemoteName;
 
-/// Give channels the images that they have on another cluster.
+/// Update channels to match another cluster.
 ///
-/// Images that are missing are copied by way of this host, so the clusters need not reach each other. Each channel
-/// moves when its image is complete.
+/// Missing images are copied through this host, so the clusters do not need to reach each other. Each channel is moved
+/// only after its image is complete.
 ///
 /// Example: stead fleet channel sync --from lab --remote prod
 #[derive(Debug, Args)]
 pub struct Sync {
-    /// Only these channels [default: all that the other cluster has]
+    /// The channels to sync [default: all channels of the source cluster]
     #[arg(value_name = "CHANNEL")]
     channels: Vec<ChannelName>,
-    /// The other cluster: a registered one, or one of this host.
+    /// The source cluster, which may be a remote or a local cluster.
     #[arg(long, value_name = "NAME")]
     from: RemoteName,
     #[command(flatten)]
@@ -37,13 +37,13 @@ impl Run for Sync {
             let there = Channels::of(&there, &self.place.project).await?;
             let names = if self.channels.is_empty() { there.names().await? } else { self.channels };
             let folder = directory(app);
-            stead_files::private_dir(&folder).context(format!("cannot make {}", folder.display()))?;
+            stead_files::private_dir(&folder).context(format!("cannot create {}", folder.display()))?;
             let mut all = Vec::new();
             for name in names {
                 let image = here.copy(&there, &there.target(&name).await?, &folder).await?;
                 let moved = here.set(&name, &image, now()).await?;
                 if moved.from.as_ref() != Some(&moved.to) {
-                    app.output.note(format!("{name} is {}", short(&moved.to)));
+                    app.output.note(format!("{name} now points to {}", short(&moved.to)));
                 }
                 all.push(moved);
             }
@@ -51,7 +51,7 @@ impl Run for Sync {
             match self.place.json {
                 true => app.output.json(&all)?,
                 false => {
-                    app.output.print(format!("{changed} moved, {} as they were\n", all.len() - changed))?
+                    app.output.print(format!("{changed} updated, {} unchanged\n", all.len() - changed))?
                 }
             }
             Ok(Exit::SUCCESS)

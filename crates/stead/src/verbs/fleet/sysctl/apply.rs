@@ -11,11 +11,11 @@ use stead_fleet::contract::{
     plan::{State, Step},
 };
 
-/// Give the members' kernels what instances need, now and at every boot, and take back what no instance needs any more.
+/// Apply the required kernel parameters and modules persistently, and revert those that are no longer required.
 ///
-/// A value is never lowered, unless an instance needs an exact one. What `apply` did not set itself it does not take
-/// back. Members in namespaces or containers have the kernel of their host, which is never changed: what is to be set
-/// there is printed.
+/// A value is lowered only if an instance requires an exact one. Only values that `apply` set are reverted. Members in
+/// namespaces or containers share their host's kernel, which is never changed; the commands to run on that host are
+/// printed instead.
 ///
 /// Example: stead fleet sysctl apply --remote lab --shell 'ssh root@{member}'
 #[derive(Debug, Args)]
@@ -35,7 +35,7 @@ impl Run for Apply {
             } else {
                 let text = text(&after, |item| item.state != State::Met);
                 app.output.print(if text.is_empty() {
-                    "every member has what instances need\n"
+                    "all members meet the kernel requirements\n"
                 } else {
                     &text
                 })?;
@@ -45,11 +45,11 @@ impl Run for Apply {
     }
 }
 
-/// What was done on a member, a line each.
+/// Describes the changes on a member, one per line.
 fn line((member, done): Told) -> Vec<String> {
     let step = |step: Step| match step {
-        Step::Set(key, value) => Some(format!("{member}: {key} is {value}")),
-        Step::Load(name) => Some(format!("{member}: module {name} is loaded")),
+        Step::Set(key, value) => Some(format!("{member}: set {key} to {value}")),
+        Step::Load(name) => Some(format!("{member}: loaded module {name}")),
         Step::Write(..) => None,
     };
     match done {

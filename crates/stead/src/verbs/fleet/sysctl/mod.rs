@@ -1,5 +1,4 @@
-//! `stead fleet sysctl`: what instances need of the kernels under them; a file each verb. Here: what they are asked
-//! for, and how a plan is shown.
+//! `stead fleet sysctl`: the list of subcommands, their shared arguments and the rendering of plans.
 
 mod apply;
 mod plan;
@@ -22,10 +21,11 @@ use stead_fleet::{
 };
 use stead_incus::Client;
 
-/// Give every member the kernel parameters and modules that instances need.
+/// Manage the kernel parameters and modules that instances require on every member.
 ///
-/// Instances and profiles say what they need in their settings: `user.stead.sysctl.vm.max_map_count=262144` at least
-/// that much, `=10` exactly that, and `user.stead.module.br_netfilter=true` a module.
+/// Instances and profiles declare requirements in their configuration. `user.stead.sysctl.vm.max_map_count=262144` sets
+/// a minimum, a value such as `=10` requires an exact match, and `user.stead.module.br_netfilter=true` requires a
+/// module.
 #[derive(Debug, Args)]
 pub struct Sysctl {
     #[command(subcommand)]
@@ -44,7 +44,7 @@ impl Run for Sysctl {
     }
 }
 
-/// Which cluster, and how its members' kernels are reached.
+/// The cluster and the shell access to its members.
 #[derive(Debug, Args)]
 struct Members {
     #[command(flatten)]
@@ -57,10 +57,10 @@ struct Members {
 }
 
 impl Members {
-    /// The cluster, the way to its members, and how their kernels differ from what instances need.
+    /// Connects to the cluster and compares its members' kernels with the requirements.
     async fn plan(&self, app: &App) -> Result<(Client, Box<dyn Shell>, Plan)> {
         let client = self.target.client(app).await?;
-        // Without a majority nothing of what follows would be answered.
+        // Fail early if the cluster has no quorum, because later requests would hang.
         self.target.answer(app, client.members()).await?;
         let shell = self.shell.of(app, self.target.cluster.as_ref(), &client).await?;
         let plan = contract::plan(&client, shell.as_ref()).await?;
@@ -68,15 +68,15 @@ impl Members {
     }
 }
 
-/// The items that `are_shown`, and whatever is wrong.
+/// Renders the items selected by `include`, followed by all problems.
 fn text(plan: &Plan, are_shown: impl Fn(&Item) -> bool) -> String {
     let row = |m: &MemberPlan, item: &Item| {
         let state = match &item.state {
             State::Met => "ok".to_owned(),
-            State::Differs(value) => format!("becomes {value}"),
-            State::Surplus(value) => format!("not needed any more, becomes {value}"),
-            State::Lacking(why) => format!("cannot be: {why}"),
-            State::Fleeting(why) => format!("ok until a boot: {why}"),
+            State::Differs(value) => format!("will be {value}"),
+            State::Surplus(value) => format!("no longer required; will be {value}"),
+            State::Lacking(why) => format!("cannot be met: {why}"),
+            State::Fleeting(why) => format!("ok until reboot: {why}"),
         };
         vec![
             m.member.clone(),
@@ -92,13 +92,13 @@ fn text(plan: &Plan, are_shown: impl Fn(&Item) -> bool) -> String {
         items.filter(|(_, item)| are_shown(item)).map(|(m, item)| row(m, item)).collect();
     let mut text = match rows.is_empty() {
         true => String::new(),
-        false => output::table(&["MEMBER", "PARAMETER", "HAS", "NEEDED", "BY", "STATE"], &rows),
+        false => output::table(&["MEMBER", "PARAMETER", "CURRENT", "REQUIRED", "BY", "STATE"], &rows),
     };
     for m in &plan.members {
         for item in m.items.iter().filter(|item| !item.missed_by.is_empty()) {
-            text += &format!("{} on {}: {} is missing\n", item.missed_by.join(", "), m.member, item.what);
+            text += &format!("{} on {}: the requirement for {} is not met\n", item.missed_by.join(", "), m.member, item.what);
         }
-        text.extend(m.unknown.iter().map(|why| format!("{} is unknown: {why}\n", m.member)));
+        text.extend(m.unknown.iter().map(|why| format!("cannot inspect {}: {why}\n", m.member)));
     }
     text.extend(plan.refused.iter().map(|refused| format!("refused: {refused}\n")));
     text

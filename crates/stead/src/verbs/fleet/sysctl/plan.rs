@@ -8,7 +8,7 @@ use crate::{
 use clap::Args;
 use stead_fleet::contract::plan::State;
 
-/// Show what `apply` would change; changes nothing.
+/// Show what `apply` would change.
 ///
 /// Example: stead fleet sysctl plan --remote lab --shell 'ssh root@{member}'
 #[derive(Debug, Args)]

@@ -7,9 +7,9 @@ use crate::{
 };
 use clap::Args;
 
-/// Show what instances need of their members' kernels, and where it is otherwise.
+/// Show the instances' kernel requirements and whether each member meets them.
 ///
-/// The exit code is 1 if a kernel differs from what instances need, or will after its next boot.
+/// The exit code is 1 if a requirement is not met, or will not be after the next reboot.
 ///
 /// Example: stead fleet sysctl status --remote lab --shell 'ssh root@{member}'
 #[derive(Debug, Args)]
@@ -26,7 +26,7 @@ impl Run for Status {
                 app.output.json(&plan)?;
             } else {
                 let text = text(&plan, |_| true);
-                app.output.print(if text.is_empty() { "no instance needs anything\n" } else { &text })?;
+                app.output.print(if text.is_empty() { "no instance has kernel requirements\n" } else { &text })?;
             }
             Ok(Exit::success_if(plan.is_kept()))
         })
