@@ -1,7 +1,7 @@
-//! The cgroups of a namespace machine: the same path in every hierarchy of the host, be it v2, v1 or both.
+//! Manages a machine's cgroups, at the same path in every mounted hierarchy (v1, v2 or both).
 //!
-//! Owns `stead/<cluster>/<node>`: made before the machine, limited, emptied and removed after it. In a container that is below the
-//! container's own group.
+//! The cgroup `stead/<cluster>/<node>` is created with its limits before the machine starts, and emptied and removed
+//! after it exits. Inside a container, the path is relative to the container's own cgroup.
 
 use crate::{MachineSpec, TeardownError, teardown::Failures};
 use rustix::process::Signal;
@@ -22,69 +22,55 @@ use stead_os::{
     mountinfo,
 };
 
-/// A cgroup could not be made, limited or removed.
+/// A failure to create, limit or remove a cgroup.
 #[derive(Debug, thiserror::Error)]
 pub enum CgroupError {
-    /// The host's hierarchies cannot be read.
-    #[error("cannot read which cgroup hierarchies are mounted")]
+    #[error("cannot list the mounted cgroup hierarchies")]
     Hierarchies(#[source] PathError),
-    /// This container's processes stand in the way of groups with controllers.
+    /// The container's processes could not be moved out of its root cgroup, which is required to enable controllers.
     #[error("cannot prepare this container's cgroup")]
     Vacate(#[source] PathError),
-    /// There is no hierarchy to use.
     #[error("no writable cgroup hierarchy is mounted")]
     None,
-    /// A directory could not be made.
-    #[error("cannot make cgroup {}", .path.display())]
+    #[error("cannot create cgroup {}", .path.display())]
     Make {
-        /// The cgroup.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A value could not be written.
     #[error("cannot write {value:?} to {}", .path.display())]
     Set {
-        /// The file.
         path: PathBuf,
-        /// What should be in it.
         value: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// No hierarchy has the controller that a limit needs.
-    #[error("cannot limit {what}: no cgroup hierarchy offers the {controller:?} controller here")]
+    #[error("cannot limit {what}: no cgroup hierarchy on this host has the {controller:?} controller")]
     NoController {
-        /// What was to be limited.
+        /// The resource to limit.
         what: &'static str,
-        /// What is missing.
         controller: &'static str,
     },
-    /// A cgroup could not be removed.
     #[error("cannot remove cgroup {}", .path.display())]
     Remove {
-        /// The cgroup.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
 }
 
-/// Period of the CPU quota, microseconds: the kernel's default.
+/// The CPU quota period in microseconds. This is the kernel's default.
 const CPU_PERIOD_US: u64 = 100_000;
-/// How many attempts there are when a parent is removed while the cgroup is made.
+/// The maximum number of attempts to create a cgroup whose parent is being removed concurrently.
 const MAKE_TRIES: u32 = 100;
 /// How long killed processes may take to leave a cgroup.
 const EMPTYING_PATIENCE: Duration = Duration::from_secs(10);
 
-/// The hierarchies that can be used here.
+/// Returns the writable cgroup hierarchies.
 fn here() -> Result<Vec<Hierarchy>, CgroupError> {
     let mounts = mountinfo::read().map_err(CgroupError::Hierarchies)?;
     let mut found: Vec<Hierarchy> = hierarchies(&mounts).into_iter().filter(|h| !h.read_only).collect();
-    // Of version 1 runtimes mount a container's own groups.
+    // Container runtimes mount v1 hierarchies at the container's own cgroup, so only v2 needs adjusting.
     if let Some(unified) = found.iter_mut().find(|h| h.version == Version::V2) {
         let own = unified.root.join(own(&fs::read_to_string("/proc/1/cgroup").unwrap_or_default()));
         if own.is_dir() {
@@ -94,7 +80,7 @@ fn here() -> Result<Vec<Hierarchy>, CgroupError> {
     Ok(found)
 }
 
-/// Path below a hierarchy's root.
+/// Returns the paths of the `stead`, cluster and node cgroups, relative to a hierarchy's root.
 fn below(cluster: &ClusterName, node: &NodeName) -> [PathBuf; 3] {
     let stead = PathBuf::from("stead");
     let of_cluster = stead.join(cluster.as_str());
@@ -102,11 +88,11 @@ fn below(cluster: &ClusterName, node: &NodeName) -> [PathBuf; 3] {
     [stead, of_cluster, of_node]
 }
 
-/// As [`below`], for a machine without a cluster.
+/// Like [`node_paths`], but for a standalone machine.
 fn below_alone(name: &str, dir: &Path) -> [PathBuf; 3] {
-    // No cluster can have this name.
+    // `-alone` is not a valid cluster name, so it cannot collide with one.
     let (stead, alone) = (PathBuf::from("stead"), PathBuf::from("stead/-alone"));
-    // Other state directories may have a machine of this name.
+    // Add a hash of the directory, because another state directory may have a machine with the same name.
     let digest = Sha256::digest(dir.as_os_str().as_encoded_bytes());
     let own =
         alone.join(format!("{name}-{:02x}{:02x}{:02x}{:02x}", digest[0], digest[1], digest[2], digest[3]));
@@ -114,22 +100,22 @@ fn below_alone(name: &str, dir: &Path) -> [PathBuf; 3] {
 }
 
 impl CgroupError {
-    /// Whether the cgroup is not there.
     fn is_missing(&self) -> bool {
         matches!(self, Self::Make { source, .. } | Self::Set { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 }
 
-/// The cgroups of one machine, ready for its first process.
+/// The cgroups of one machine, one per hierarchy.
 #[derive(Debug, Clone)]
 pub(crate) struct Cgroups {
     leaves: Vec<PathBuf>,
-    /// Whether nothing was ever in them.
+    /// Whether the cgroups were just created and have never held a process.
     fresh: bool,
 }
 
 impl Cgroups {
-    /// Makes them and sets the limits. Processes of an earlier machine stay until [`Self::empty`].
+    /// Creates the cgroups and sets their limits. Processes from an earlier machine remain until [`Self::empty`] is
+    /// called.
     pub(crate) fn make(
         cluster: &ClusterName,
         node: &NodeName,
@@ -139,25 +125,25 @@ impl Cgroups {
         Self::make_at(&below(cluster, node), cpus, memory)
     }
 
-    /// As [`Self::make`], for a machine without a cluster that has this directory.
+    /// Like [`Self::create`], but for the standalone machine in `dir`.
     pub(crate) fn make_alone(name: &str, dir: &Path, cpus: u32, memory: Bytes) -> Result<Self, CgroupError> {
         Self::make_at(&below_alone(name, dir), Some(cpus), Some(memory))
     }
 
-    /// Those of such a machine, whether or not they are there.
+    /// Returns the existing cgroups of a standalone machine, which may be none.
     pub(crate) fn of_alone(name: &str, dir: &Path) -> Result<Self, CgroupError> {
         let [.., own] = below_alone(name, dir);
         let leaves = here()?.iter().map(|h| h.root.join(&own)).filter(|leaf| leaf.exists()).collect();
         Ok(Self { leaves, fresh: false })
     }
 
-    /// Ends what is in those of [`Self::make_alone`], and removes them.
+    /// Kills the processes in a standalone machine's cgroups and removes the cgroups.
     pub(crate) fn remove(&self) -> Result<(), TeardownError> {
         self.thaw();
         let mut failures = Failures::default();
         for leaf in &self.leaves {
             failures.note(clear(leaf, true));
-            // Refused while there are others.
+            // Removing the parents fails harmlessly while other machines use them.
             let _ = leaf.ancestors().skip(1).take(2).try_for_each(fs::remove_dir);
         }
         failures.into_result()
@@ -167,7 +153,7 @@ impl Cgroups {
         let mut tries = 0;
         loop {
             match Self::make_once(below, cpus, memory) {
-                // The last other machine of the cluster has just ended and removed the cgroup above.
+                // The cluster's last other machine just exited and removed the parent cgroup.
                 Err(e) if tries < MAKE_TRIES && e.is_missing() => tries += 1,
                 other => return other,
             }
@@ -186,7 +172,8 @@ impl Cgroups {
         let (mut limited_cpus, mut limited_memory) = (cpus.is_none(), memory.is_none());
         let (mut leaves, mut fresh) = (Vec::new(), true);
         for h in &hierarchies {
-            // The host's own root, which has no type, may have processes and hand down controllers all the same.
+            // Only the host's root cgroup, which has no `cgroup.type`, may both hold processes and delegate
+            // controllers.
             if h.version == Version::V2
                 && h.root.join("cgroup.type").exists()
                 && !processes(&h.root).is_empty()
@@ -216,17 +203,17 @@ impl Cgroups {
         Ok(Self { leaves, fresh })
     }
 
-    /// The way in for a process.
+    /// Opens the cgroups so that a child process can join them.
     pub(crate) fn entrance(&self) -> Result<Entrance, PathError> {
         Entrance::open(&self.leaves)
     }
 
-    /// Lets what is frozen in them go on: nothing else could end it.
+    /// Thaws any frozen processes in the cgroups, which could not be killed otherwise.
     pub(crate) fn thaw(&self) {
         self.leaves.iter().for_each(|leaf| thaw_below(leaf));
     }
 
-    /// Kills the processes in them and removes the groups below, so that the machine can boot again.
+    /// Kills the processes in the cgroups and removes child cgroups, so that the machine can boot again.
     pub(crate) fn empty(&mut self) -> Result<(), TeardownError> {
         if std::mem::take(&mut self.fresh) {
             return Ok(());
@@ -240,10 +227,10 @@ impl Cgroups {
     }
 }
 
-/// Makes one group below another; returns whether it was not there.
+/// Creates one child cgroup. Returns `false` if it already existed.
 fn make_level(h: &Hierarchy, parent: &Path, path: &Path) -> Result<bool, CgroupError> {
     if h.version == Version::V2 {
-        // A limit that needs one that is refused reports that later.
+        // Ignore failures here. Setting a limit reports a missing controller later.
         hand_down(parent, |controller| ["cpu", "memory", "pids", "io", "cpuset"].contains(&controller));
     }
     let made = match fs::create_dir(path) {
@@ -252,7 +239,7 @@ fn make_level(h: &Hierarchy, parent: &Path, path: &Path) -> Result<bool, CgroupE
         Err(source) => return Err(CgroupError::Make { path: path.to_owned(), source }),
     };
     if h.has_v1("cpuset") {
-        // A cpuset without CPUs and memory nodes accepts no process; children inherit them.
+        // A cpuset accepts no processes until it has CPUs and memory nodes, so copy them from the parent.
         for file in ["cpuset.cpus", "cpuset.mems"] {
             if fs::read_to_string(path.join(file)).is_ok_and(|t| t.trim().is_empty()) {
                 let value = fs::read_to_string(parent.join(file)).unwrap_or_default();
@@ -300,7 +287,7 @@ fn set_if_there(path: &Path, value: &str) -> Result<bool, CgroupError> {
     set(path, value).map(|()| true)
 }
 
-/// Kills the processes in machines' cgroups and removes the groups, and their parents when they are empty. Idempotent.
+/// Kills the processes in the machines' cgroups and removes the cgroups, along with any empty parents. Idempotent.
 pub(crate) fn remove(machines: &[&MachineSpec]) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     let hierarchies = match here() {
@@ -312,16 +299,16 @@ pub(crate) fn remove(machines: &[&MachineSpec]) -> Result<(), TeardownError> {
     };
     let groups = machines.iter().map(|m| below(&m.cluster, &m.name));
     let leaves = groups.flat_map(|[_, _, of_node]| hierarchies.iter().map(move |h| h.root.join(&of_node)));
-    // Most are empty by now, and without groups of their own.
+    // Most cgroups are already empty and have no children.
     let occupied: Vec<PathBuf> =
         leaves.filter(|leaf| fs::remove_dir(leaf).is_err() && leaf.exists()).collect();
-    // Before the first is cleared: all hierarchies have the same processes.
+    // Thaw every hierarchy before clearing any, because they all contain the same processes.
     occupied.iter().for_each(|leaf| thaw_below(leaf));
     occupied.iter().for_each(|leaf| failures.note(clear(leaf, true)));
     if let Some(machine) = machines.first() {
         let [stead, of_cluster, _] = below(&machine.cluster, &machine.name);
         for h in &hierarchies {
-            // Refused while other machines or clusters are there.
+            // This fails harmlessly while other machines or clusters exist.
             let _ = fs::remove_dir(h.root.join(&of_cluster));
             let _ = fs::remove_dir(h.root.join(&stead));
         }
@@ -329,7 +316,7 @@ pub(crate) fn remove(machines: &[&MachineSpec]) -> Result<(), TeardownError> {
     failures.into_result()
 }
 
-/// Kills all processes in a cgroup and below it, removes the groups below, and the cgroup when `itself`.
+/// Kills all processes in a cgroup's subtree and removes its descendants. Also removes `top` if `including_top` is set.
 fn clear(top: &Path, itself: bool) -> Result<(), CgroupError> {
     let deadline = Instant::now() + EMPTYING_PATIENCE;
     loop {
@@ -350,7 +337,7 @@ fn clear(top: &Path, itself: bool) -> Result<(), CgroupError> {
                 return Err(CgroupError::Remove { path, source });
             }
             None if Instant::now() > deadline => {
-                let source = io::Error::new(io::ErrorKind::ResourceBusy, "a process in it does not die");
+                let source = io::Error::new(io::ErrorKind::ResourceBusy, "a process in the cgroup did not exit after SIGKILL");
                 return Err(CgroupError::Remove { path: top.to_owned(), source });
             }
             _ => thread::sleep(Duration::from_millis(10)),

@@ -1,4 +1,4 @@
-//! A machine's serial console: `console.log` in its directory, or streams of this process.
+//! Connects a machine's serial console either to `console.log` in its directory or to the terminal of this process.
 
 use crate::{MachineError, files};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -15,33 +15,33 @@ use std::{
     time::Duration,
 };
 
-/// The console log turns over at this size, so one machine takes at most twice of it.
+/// The size at which the console log is rotated. A machine uses at most twice this much disk space for it.
 const MAX_BYTES: u64 = 16 << 20;
-/// How much of the console an error carries, bytes.
+/// How many bytes of console output an error includes.
 const TAIL_BYTES: u64 = 1000;
 
-/// As much of the console is from the boot before, bytes.
+/// How many bytes of recent console output are searched for a kernel panic.
 const LATELY_BYTES: u64 = 32 << 10;
 
-/// The socket of a console that can be typed to, in the machine's directory.
+/// The interactive console's socket, in the machine's directory.
 pub(crate) const SOCKET: &str = "console.sock";
 
-/// What a machine in the background has printed, in its directory.
+/// Returns the path of the console log in a machine's directory.
 pub fn path(dir: &Path) -> PathBuf {
     dir.join("console.log")
 }
 
-/// Connects to the console of the running machine in `dir`. It serves one at a time: the next waits for its turn.
+/// Connects to the console of the running machine in `dir`. The console serves one client at a time; others wait.
 ///
 /// # Errors
-/// Its backend has none that can be typed to ([`io::ErrorKind::NotFound`]), or it does not run.
+/// Fails if the machine is not running, or with [`io::ErrorKind::NotFound`] if its backend has no interactive console.
 pub fn connect(dir: &Path) -> io::Result<UnixStream> {
-    // A socket's own path may be too long.
+    // Connect through /proc, because the full path may be too long for a socket address.
     let dir = File::open(dir)?;
     UnixStream::connect(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()))
 }
 
-/// A pipe whose content is appended to the console log for as long as anybody holds its writing end.
+/// Returns a pipe whose data is appended to the console log until all its writers are closed.
 pub(crate) fn writer(name: &str, dir: &Path) -> Result<PipeWriter, MachineError> {
     let open = || {
         let (console, writer) = io::pipe()?;
@@ -51,34 +51,34 @@ pub(crate) fn writer(name: &str, dir: &Path) -> Result<PipeWriter, MachineError>
     open().map_err(MachineError::start(name))
 }
 
-/// The end of the console log, for an error.
+/// Returns the end of the console log, for use in an error message.
 pub(crate) fn tail(dir: &Path) -> String {
     files::tail(&path(dir), TAIL_BYTES)
 }
 
-/// What a Linux kernel prints when it panics.
+/// The start of Linux's kernel panic message.
 const PANIC: &[u8] = b"Kernel panic - not syncing";
 
-/// Whether the kernel of a machine in the background has said lately that it panics.
+/// Returns whether the recent console log of a background machine contains a kernel panic.
 pub fn has_panicked(dir: &Path) -> bool {
     files::tail(&path(dir), LATELY_BYTES).contains(&*String::from_utf8_lossy(PANIC))
 }
 
-/// The serial console of a machine in the foreground. It outlasts the machine's reboots.
+/// The serial console of a foreground machine. It stays connected across reboots.
 #[derive(Debug)]
 pub struct Terminal {
-    /// The machine's end, which each boot gets a copy of.
+    /// The machine's end of the socket pair. Each boot gets a duplicate.
     machine: OwnedFd,
     ours: UnixStream,
-    /// What was read last. Locked from before a read until its bytes are in here.
+    /// The lock is held from before each read until its bytes are scanned, so [`Self::saw_panic`] cannot miss any.
     seen: Arc<Mutex<Seen>>,
     reader: JoinHandle<()>,
 }
 
-/// What is known of the console's text.
+/// Scans console output for a kernel panic.
 #[derive(Debug, Default)]
 struct Seen {
-    /// The end of the text, shorter than [`PANIC`].
+    /// The last bytes of output, kept to match a [`PANIC`] message that spans two reads.
     end: Vec<u8>,
     panicked: bool,
 }
@@ -92,10 +92,8 @@ impl Seen {
 }
 
 impl Terminal {
-    /// A console whose text goes to `output`. When that takes no more, the text is lost and the machine goes on.
-    ///
-    /// # Errors
-    /// There is no socket or thread for it.
+    /// Creates a console that copies its output to `output`. If writing fails, further output is discarded and the
+    /// machine keeps running.
     pub fn new(mut output: impl Write + Send + 'static) -> io::Result<Self> {
         let (ours, machine) = UnixStream::pair()?;
         let seen = Arc::new(Mutex::new(Seen::default()));
@@ -104,7 +102,7 @@ impl Terminal {
             let mut buffer = [0; 8192];
             let mut lost = false;
             loop {
-                // Waits without the lock.
+                // Wait for data without holding the lock.
                 let _ = poll(&mut [PollFd::new(&from, PollFlags::IN)], None);
                 let n = {
                     let mut seen = to.lock().unwrap_or_else(PoisonError::into_inner);
@@ -125,20 +123,17 @@ impl Terminal {
         Ok(Self { machine: machine.into(), ours, seen, reader })
     }
 
-    /// Where to write what is typed.
-    ///
-    /// # Errors
-    /// Too many files are open.
+    /// Returns a writer for console input.
     pub fn keyboard(&self) -> io::Result<impl Write + Send + use<>> {
         self.ours.try_clone()
     }
 
-    /// The machine's end, for one boot.
+    /// Returns the machine's end of the console, for one boot.
     pub(crate) fn plug(&self) -> io::Result<OwnedFd> {
         self.machine.try_clone()
     }
 
-    /// Whether the machine's kernel said that it panics, in all that it has printed so far.
+    /// Returns whether the kernel has panicked, after scanning all output printed so far.
     pub(crate) fn saw_panic(&self) -> bool {
         loop {
             let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
@@ -150,7 +145,7 @@ impl Terminal {
         }
     }
 
-    /// Waits until all that an ended machine printed has been written.
+    /// Waits until all output of an exited machine has been written.
     pub fn finish(self) {
         drop(self.machine);
         let _ = self.reader.join();

@@ -1,6 +1,7 @@
-//! Processes that outlive the command that starts them: detached, logging to a file, known by a lock.
+//! Starts and stops supervisors: detached processes that outlive the command that started them.
 //!
-//! Owns starting and ending them. Does not own what they do.
+//! Each supervisor logs to a file and holds a lock on its directory, which shows that it is alive. What a supervisor
+//! does is defined elsewhere.
 
 use crate::{
     files::{self, Durability, Holders, Lock, RotatingLog},
@@ -19,25 +20,24 @@ use std::{
 };
 use stead_os::resolved;
 
-/// A supervisor's log starts anew past this size; each start adds a few lines.
+/// The size at which a supervisor's log is rotated. Each start adds a few lines.
 const MAX_LOG_BYTES: u64 = 1 << 20;
-/// How much of the log an error carries.
+/// How many bytes of the log an error includes.
 const TAIL_BYTES: u64 = 2000;
-/// A killed process that has not released its lock within this never will: it hangs in the kernel.
+/// A killed process that still holds its lock after this long is stuck in the kernel.
 const KILL_PATIENCE: Duration = Duration::from_secs(10);
-/// Environment variable of a process that is being started: the pid of its starter.
+/// The environment variable that holds the PID of the command that started the supervisor.
 const STARTER: &str = "STEAD_STARTER";
-/// File beside the lock: its holder is to end. Without meaning while nobody holds the lock.
+/// A marker file next to the lock that records a pending stop. It is ignored while the lock is free.
 const ENDING: &str = "ending";
-/// Pause between two looks at another process.
 const GLANCE: Duration = Duration::from_millis(3);
 
-/// How a process is to end.
+/// How to stop a supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
-    /// Cleanly, in its own time.
+    /// Shut down gracefully.
     Stop,
-    /// At once.
+    /// Stop immediately.
     Kill,
 }
 
@@ -50,72 +50,60 @@ impl End {
     }
 }
 
-/// A supervising process could not be started or ended.
+/// A failure to start or stop a supervisor.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    /// Files of its directory could not be written.
+    /// The supervisor's log or marker file could not be written.
     #[error("cannot prepare {}", .path.display())]
     Prepare {
-        /// The directory.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The program could not be run.
     #[error("cannot run {}", .exe.display())]
     Run {
-        /// The program.
         exe: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It ended before it was up.
-    #[error("the supervisor in {} ended at once ({status}): {log}", .path.display())]
+    /// The supervisor exited before it was ready.
+    #[error("the supervisor in {} exited during startup ({status}): {log}", .path.display())]
     EndedEarly {
-        /// Its directory.
         path: PathBuf,
-        /// Its exit status.
         status: String,
-        /// The end of its log.
+        /// The end of the supervisor's log.
         log: String,
     },
-    /// It did not come up in time.
-    #[error("the supervisor in {} is not up after {seconds} s: {log}", .path.display())]
+    #[error("the supervisor in {} did not start within {seconds} s: {log}", .path.display())]
     NotUp {
-        /// Its directory.
         path: PathBuf,
-        /// The patience, in seconds.
         seconds: u64,
-        /// The end of its log.
+        /// The end of the supervisor's log.
         log: String,
     },
-    /// Nothing is known of its lock.
-    #[error("cannot tell whether a supervisor runs in {}", .path.display())]
+    /// The supervisor's lock could not be checked.
+    #[error("cannot determine whether a supervisor is running in {}", .path.display())]
     Lock {
-        /// Its directory.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It does not go away, even when killed.
-    #[error("supervisor {pid} in {} does not end", .path.display())]
+    /// The supervisor survived SIGKILL.
+    #[error("supervisor {pid} in {} did not exit after SIGKILL", .path.display())]
     DoesNotEnd {
-        /// Its directory.
         path: PathBuf,
-        /// Its process id.
         pid: i32,
     },
 }
 
-/// Starts `exe args…` detached, with its output in `<dir>/supervisor.log`, and waits until `is_up` accepts its pid.
-/// Nobody may hold `<dir>/lock`. Until the new process holds it ([`hold`]), it dies with the caller: so a process that a killed
-/// command was starting can never take a lock that the next command found free.
+/// Starts `exe args…` as a detached supervisor and waits until `is_up` accepts its PID. Output goes to
+/// `<dir>/supervisor.log`.
 ///
-/// What the process must do to itself it does in [`hold`], not between fork and exec, where the caller's memory would have to
-/// be copied for it: the copy for the last of a thousand machines costs ten times that for the first.
+/// `<dir>/lock` must be free. The new process dies with the caller until it takes that lock (see [`hold`]), so a
+/// supervisor left by a killed command can never take a lock that the next command found free.
+///
+/// The process detaches itself in [`hold`], not between fork and exec. A pre-exec hook would force a copy of the
+/// caller's memory, which makes the last of a thousand starts ten times slower than the first.
 pub(crate) fn start(
     exe: &Path,
     args: &[&OsStr],
@@ -135,7 +123,7 @@ pub(crate) fn start(
     let mut command = Command::new(exe);
     command
         .args(args)
-        // Programs are found where the command finds them; nothing else of its environment is the supervisor's.
+        // Pass on only PATH, so that the supervisor finds the same programs as the command.
         .env_clear()
         .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
         .env(STARTER, std::process::id().to_string())
@@ -166,32 +154,34 @@ pub(crate) fn start(
         }
         thread::sleep(GLANCE);
     }
-    // The caller may live on, and must not keep a zombie.
+    // Reap the child in the background, because the caller may keep running.
     let reap = move || drop(child.wait());
     let _ = thread::Builder::new().name("reaper".to_owned()).spawn(reap);
     Ok(pid)
 }
 
-/// The started process's side of [`start`]: leaves its starter's session and directory, takes `<dir>/lock`, and from then on
-/// outlives its starter, unless `tied`: then it gets SIGTERM when that ends. `None` when another process has the lock. To be called
-/// before the process changes anything.
+/// The supervisor's side of [`start`]: leaves the caller's session and working directory, and takes `<dir>/lock`.
+/// Returns `None` if another process holds the lock.
+///
+/// From then on the process outlives its caller, unless `tied` is set, in which case it gets SIGTERM when the caller
+/// exits. Call this before changing anything.
 pub(crate) fn hold(dir: &Path, tied: bool) -> io::Result<Option<Lock>> {
-    // Refused to the leader of a group, which a shell makes of what is typed.
+    // This fails for a process group leader, such as a command started from a shell.
     let _ = setsid();
     std::env::set_current_dir("/")?;
     let starter = starter();
     if starter.is_some() {
         set_parent_process_death_signal(Some(Signal::KILL))?;
-        // If it died before the line above, no signal comes.
+        // No signal arrives if the parent died before the call above.
         if getppid() != starter {
-            return Err(io::Error::other("the command that started this process has ended"));
+            return Err(io::Error::other("the command that started this process has exited"));
         }
     }
     let lock = Lock::take(&dir.join("lock"), files::LOCK_PATIENCE)?;
     if lock.is_some() {
         set_parent_process_death_signal(tied.then_some(Signal::TERM))?;
         if tied && getppid() != starter {
-            return Err(io::Error::other("the command that started this process has ended"));
+            return Err(io::Error::other("the command that started this process has exited"));
         }
     }
     Ok(lock)
@@ -201,13 +191,13 @@ fn starter() -> Option<Pid> {
     std::env::var(STARTER).ok().and_then(|pid| Pid::from_raw(pid.parse().ok()?))
 }
 
-/// Whether the command that started this process still runs.
+/// Returns whether the command that started this process is still running.
 pub(crate) fn has_starter() -> bool {
     starter().is_some() && getppid() == starter()
 }
 
-/// Notes that the holder of `<dir>/lock` is to end. The note comes before the end: if the command is killed in between,
-/// the next one does not build on what is about to go.
+/// Records that the holder of `<dir>/lock` is about to be stopped. If the command is killed before the stop completes,
+/// the next command sees the marker and does not rely on that supervisor.
 pub(crate) fn announce_end(dir: &Path, how: End) -> io::Result<()> {
     if !files::is_supervised(dir) {
         return Ok(());
@@ -215,17 +205,17 @@ pub(crate) fn announce_end(dir: &Path, how: End) -> io::Result<()> {
     files::write(&dir.join(ENDING), how.word().as_bytes(), Durability::Volatile)
 }
 
-/// How the holder of `<dir>/lock` is to end, if it is.
+/// Returns the pending stop of the holder of `<dir>/lock`, if any.
 pub(crate) fn announced_end(dir: &Path) -> Option<End> {
     let said = fs::read(dir.join(ENDING)).ok()?;
     Some(if said == End::Kill.word().as_bytes() { End::Kill } else { End::Stop })
 }
 
-/// Sends the holder of `<dir>/lock` one signal after the other, each with its patience, until the lock is free; at last
-/// SIGKILL.
+/// Sends each signal in turn to the holder of `<dir>/lock`, waiting its timeout for the lock to be released. Sends
+/// SIGKILL last.
 pub(crate) fn end(dir: &Path, how: End, signals: &[(Signal, Duration)]) -> Result<(), DaemonError> {
     Lock::is_held(&dir.join("lock")).map_err(|source| DaemonError::Lock { path: dir.to_owned(), source })?;
-    // It must end even when the disk is full.
+    // Stopping must work even when the disk is full.
     let _ = announce_end(dir, how);
     for (signal, patience) in signals.iter().copied().chain([(Signal::KILL, KILL_PATIENCE)]) {
         let deadline = Instant::now() + patience;
@@ -246,7 +236,7 @@ pub(crate) fn end(dir: &Path, how: End, signals: &[(Signal, Duration)]) -> Resul
     Err(DaemonError::DoesNotEnd { path: dir.to_owned(), pid: files::supervisor(dir).unwrap_or_default() })
 }
 
-/// Kills the holders of `<dir>/lock` of all these directories at once, and waits until the locks are free.
+/// Kills the supervisors of all these directories concurrently and waits until their locks are released.
 pub(crate) fn kill_all(dirs: &[&Path]) -> Vec<Result<(), DaemonError>> {
     let held = |dir: &Path| {
         Lock::is_held(&dir.join("lock")).map_err(|source| DaemonError::Lock { path: dir.to_owned(), source })
@@ -256,7 +246,7 @@ pub(crate) fn kill_all(dirs: &[&Path]) -> Vec<Result<(), DaemonError>> {
     for (i, dir) in dirs.iter().enumerate() {
         let is_held = held(dir);
         if matches!(is_held, Ok(true)) {
-            // It must end even when the disk is full.
+            // Stopping must work even when the disk is full.
             let _ = announce_end(dir, End::Kill);
             left.push(i);
         }
@@ -281,7 +271,7 @@ pub(crate) fn kill_all(dirs: &[&Path]) -> Vec<Result<(), DaemonError>> {
     results
 }
 
-/// Processes that were started to supervise a directory below `top`, and do not hold its lock: it was deleted under them.
+/// Returns the supervisors of directories under `top` that no longer hold their lock because the directory was deleted.
 pub(crate) fn orphans(top: &Path) -> Vec<i32> {
     let holders = Holders::now();
     let real_top = resolved(top);
@@ -291,8 +281,8 @@ pub(crate) fn orphans(top: &Path) -> Vec<i32> {
     supervisors().filter(|(pid, file)| is_orphan(*pid, file)).map(|(pid, _)| pid).collect()
 }
 
-/// Processes that supervise something, each with the file that it was started with. Those of other user namespaces have other networks,
-/// and other names for them.
+/// Lists the running supervisors with the spec file of each. Skips other user namespaces, which have their own networks
+/// and network names.
 fn supervisors() -> impl Iterator<Item = (i32, PathBuf)> {
     let namespace = |process: &Path| fs::read_link(process.join("ns/user")).ok();
     let own = namespace(Path::new("/proc/self"));
@@ -303,7 +293,7 @@ fn supervisors() -> impl Iterator<Item = (i32, PathBuf)> {
     })
 }
 
-/// Directories `…/clusters/NAME` that supervisors of a cluster of this name run for.
+/// Returns the `…/clusters/NAME` directories of all running supervisors of a cluster with this name.
 pub(crate) fn directories_of(cluster: &str) -> Vec<PathBuf> {
     let directory = |file: PathBuf| {
         let mut above = file.ancestors().skip(1);
@@ -312,8 +302,8 @@ pub(crate) fn directories_of(cluster: &str) -> Vec<PathBuf> {
     supervisors().filter_map(|(_, file)| directory(file)).collect()
 }
 
-/// The file that a supervisor was started with: its arguments are `machine supervise FILE` (in older versions
-/// `machine run FILE`) or `network run FILE`.
+/// Extracts the spec file from a supervisor's command line: `machine supervise FILE` (`machine run FILE` in older
+/// versions) or `network run FILE`.
 fn supervised_by(arguments: &[u8]) -> Option<PathBuf> {
     let mut words = arguments.split(|b| *b == 0).skip(1);
     let of_ours =
@@ -321,9 +311,10 @@ fn supervised_by(arguments: &[u8]) -> Option<PathBuf> {
     of_ours.then(|| words.next()).flatten().map(|file| PathBuf::from(OsStr::from_bytes(file)))
 }
 
-/// Ends such processes: they take down what they supervise. Returns those that are still there after `patience` and a kill.
+/// Stops orphaned supervisors, which tear down what they supervise. Returns the PIDs that survive both `timeout` and
+/// SIGKILL.
 pub(crate) fn end_orphans(top: &Path, patience: Duration) -> Vec<i32> {
-    // A machine's supervisor kills the machine at this signal, and a network's ends.
+    // On SIGQUIT, a machine's supervisor kills its machine and a network's supervisor exits.
     for (signal, patience) in [(Signal::QUIT, patience), (Signal::KILL, KILL_PATIENCE)] {
         let found = orphans(top);
         for pid in found.iter().filter_map(|pid| Pid::from_raw(*pid)) {

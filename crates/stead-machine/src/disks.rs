@@ -1,4 +1,4 @@
-//! Files that are a machine's disks.
+//! Creates, checks and locks the files and devices that back a machine's disks.
 
 use crate::{spec::MachineDisk, vm::Drive};
 use rustix::{
@@ -20,38 +20,36 @@ use stead_os::{
 };
 use tempfile::NamedTempFile;
 
-/// How long the kernel may take to let go of a file whose machine has ended.
+/// How long the kernel may take to detach a loop device after its machine has exited.
 const LETTING_GO: Duration = Duration::from_secs(1);
 
-/// Where an ext4 filesystem has its superblock, and how that is known (`s_magic` in fs/ext4/ext4.h).
+/// The offset of the ext4 superblock, and its magic number (`s_magic` in fs/ext4/ext4.h).
 const SUPERBLOCK: u64 = 1024;
 const EXT4_MAGIC: [u8; 2] = [0x53, 0xef];
 
-/// Makes the file, sparse, when it is missing. One that is there keeps its content and its size.
-///
-/// # Errors
-/// It cannot be opened or made.
+/// Creates a sparse disk file if it is missing. An existing file keeps its content and size.
 pub fn ensure_file(path: &Path, size: Bytes) -> Result<(), PathError> {
     let make = || -> io::Result<()> {
         let file =
             File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-        // Empty: new, or its making was cut short.
+        // An empty file is either new or left by an interrupted creation.
         if file.metadata()?.is_file() && file.metadata()?.len() == 0 {
             file.set_len(size.0)?;
         }
         Ok(())
     };
-    make().at("make disk", path)
+    make().at("create disk", path)
 }
 
-/// The identifier of the ext4 filesystem in a file (`s_uuid`); `None` if there is none.
+/// Returns the UUID (`s_uuid`) of the ext4 filesystem in a file, or `None` if the file has no such filesystem.
 pub fn filesystem_id(path: &Path) -> Option<[u8; 16]> {
     let mut superblock = [0; 120];
     File::open(path).ok()?.read_exact_at(&mut superblock, SUPERBLOCK).ok()?;
     (superblock[56..58] == EXT4_MAGIC).then(|| superblock[104..].try_into().ok())?
 }
 
-/// Whether a file may be given to [`ensure_filesystem`]: it is missing, empty or one hole, or has a filesystem with this label.
+/// Returns whether a file is safe to pass to [`ensure_filesystem`]: it is missing, empty, entirely sparse, or holds a
+/// filesystem with this label.
 pub fn may_keep(path: &Path, label: &str) -> bool {
     let file = match File::open(path) {
         Err(e) => return e.kind() == io::ErrorKind::NotFound && path.symlink_metadata().is_err(),
@@ -71,49 +69,45 @@ pub fn may_keep(path: &Path, label: &str) -> bool {
         && name(&superblock)
 }
 
-/// Makes the file with an empty filesystem that has this identifier, when it is missing. Where the host cannot make one it stays blank,
-/// and the machine has to.
+/// Creates a disk file with an empty ext4 filesystem if the file is missing or empty. Existing content is never
+/// changed.
 ///
-/// # Errors
-/// It cannot be made. What was there is left alone.
+/// If `mkfs.ext4` fails on the host, the file stays blank and the machine formats it.
 pub fn ensure_filesystem(path: &Path, size: Bytes, label: &str, id: [u8; 16]) -> Result<(), PathError> {
     let has_content = |path: &Path| path.metadata().is_ok_and(|about| about.len() > 0);
     if has_content(path) {
         return Ok(());
     }
-    // Under a name of its own until it is whole: a file that is there is used as it is.
-    let new = path.parent().map_or_else(NamedTempFile::new, NamedTempFile::new_in).at("make disk", path)?;
-    new.as_file().set_len(size.0).at("make disk", path)?;
+    // Build the file under a temporary name, because an existing file is always used as it is.
+    let new = path.parent().map_or_else(NamedTempFile::new, NamedTempFile::new_in).at("create disk", path)?;
+    new.as_file().set_len(size.0).at("create disk", path)?;
     let id = id.iter().enumerate().fold(String::new(), |text, (at, byte)| {
         format!("{text}{}{byte:02x}", if [4, 6, 8, 10].contains(&at) { "-" } else { "" })
     });
     let options =
         ["-q", "-F", "-E", "nodiscard,lazy_itable_init=1,lazy_journal_init=1", "-L", label, "-U", &id];
     if Program::new("mkfs.ext4").args(options).arg(new.path()).run().is_err() {
-        // The machine makes it, if it can. What was begun must not look like a filesystem.
-        new.as_file().set_len(0).and_then(|()| new.as_file().set_len(size.0)).at("make disk", path)?;
+        // Leave formatting to the machine. Wipe the partial result so that it does not look like a filesystem.
+        new.as_file().set_len(0).and_then(|()| new.as_file().set_len(size.0)).at("create disk", path)?;
     }
-    // Over an empty file, but over nothing else.
+    // Replace an existing file only if it is empty.
     match new.persist_noclobber(path) {
         Err(e) if e.error.kind() == io::ErrorKind::AlreadyExists && !has_content(path) => {
-            e.file.persist(path).map(drop).map_err(|e| e.error).at("make disk", path)
+            e.file.persist(path).map(drop).map_err(|e| e.error).at("create disk", path)
         }
-        Err(e) if e.error.kind() != io::ErrorKind::AlreadyExists => Err(e.error).at("make disk", path),
+        Err(e) if e.error.kind() != io::ErrorKind::AlreadyExists => Err(e.error).at("create disk", path),
         _ => Ok(()),
     }
 }
 
-/// Whether a block device may be written to: it is neither mounted nor a part of anything else, nor is it a loop device of a file that a
-/// machine writes to.
-///
-/// # Errors
-/// It is in use, or cannot be opened.
+/// Checks that a block device is safe to write to: it is not mounted, not claimed by another device, and not a loop
+/// device whose file a machine writes to.
 pub fn check_unused(device: &Path) -> io::Result<()> {
     let exclusive = OFlags::EXCL.bits() as i32;
     File::options().read(true).write(true).custom_flags(exclusive).open(device)?;
     let name = device.canonicalize()?.file_name().unwrap_or_default().to_owned();
     match fs::read_to_string(Path::new("/sys/block").join(name).join("loop/backing_file")) {
-        // A file without a name cannot be anybody else's.
+        // A deleted backing file cannot be in use by another machine.
         Ok(file) => lock_drive(Path::new(file.trim_end())).map(drop).or_else(|e| match e.kind() {
             io::ErrorKind::NotFound => Ok(()),
             _ => Err(e),
@@ -122,8 +116,9 @@ pub fn check_unused(device: &Path) -> io::Result<()> {
     }
 }
 
-/// Locks the drives that a machine writes to, as QEMU does: two kernels on one filesystem destroy it. The locks are this process's, and
-/// gone once it closes any descriptor of such a file.
+/// Locks a machine's writable drives, as QEMU does, because two kernels writing one filesystem corrupt it.
+///
+/// These are POSIX locks: closing any descriptor of a locked file in this process releases its lock.
 pub(crate) fn lock(drives: &[Drive]) -> Result<Vec<File>, PathError> {
     let written = drives.iter().filter(|drive| !drive.read_only);
     written.map(|Drive { path, .. }| lock_drive(path).at("use disk", path)).collect()
@@ -133,14 +128,15 @@ fn lock_drive(path: &Path) -> io::Result<File> {
     let drive = File::options().read(true).write(true).open(path)?;
     match fcntl_lock(&drive, FlockOperation::NonBlockingLockExclusive) {
         Err(Errno::AGAIN | Errno::ACCESS) => {
-            Err(io::Error::new(io::ErrorKind::ResourceBusy, "another machine uses it"))
+            Err(io::Error::new(io::ErrorKind::ResourceBusy, "in use by another machine"))
         }
-        // Some filesystems know no locks.
+        // Some filesystems do not support locks.
         _ => Ok(drive),
     }
 }
 
-/// Waits until no loop device has a file any more, as one that a machine has just let go of. The answer is one that keeps it.
+/// Returns the loop device that `file` is attached to, if any. Waits briefly first, because a machine that just exited
+/// may still be detaching it.
 pub fn loop_device_of(file: &Path) -> Option<PathBuf> {
     let until = Instant::now() + LETTING_GO;
     loop {
@@ -152,7 +148,7 @@ pub fn loop_device_of(file: &Path) -> Option<PathBuf> {
     }
 }
 
-/// Attaches a disk to a loop device that lets go of it once nothing uses it.
+/// Attaches a disk to a loop device that detaches automatically when it is no longer used.
 pub(crate) fn attach(disk: &MachineDisk) -> Result<LoopDevice, PathError> {
     ensure_file(&disk.path, disk.size)?;
     LoopDevice::attach(&disk.path, &Options { autoclear: true, ..Options::default() })

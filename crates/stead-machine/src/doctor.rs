@@ -1,6 +1,5 @@
-//! What this host can do, and the fix for what it cannot.
-//!
-//! Owns the judgement of [`crate::host`]'s facts: [`checks`]. Changes nothing.
+//! The checks behind `stead doctor`: [`checks`] evaluates the facts from [`crate::host`] and suggests a fix for each
+//! problem. It changes nothing on the host.
 
 use crate::{
     backend::{self, ALL},
@@ -11,54 +10,50 @@ use serde::Serialize;
 use std::{borrow::Cow, path::Path};
 use stead_model::{Bytes, GoVersion, cluster::Backend, go::SHIPPED_RECIPES_NEED};
 
-/// Outcome of a check.
+/// The result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// Fine.
     Ok,
-    /// Something of Stead will not work, or not well.
+    /// Some features will be unavailable or degraded.
     Warn,
-    /// No machine can be started.
+    /// No machine can start.
     Fail,
 }
 
-/// One line of `stead doctor`.
+/// One line of `stead doctor` output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Check {
-    /// What was looked at.
     pub name: String,
-    /// How it is.
     pub ok: Verdict,
-    /// What was seen.
+    /// What the check found.
     pub detail: String,
-    /// The fix, when there is one.
+    /// How to fix the problem, if there is one.
     pub fix: Option<String>,
 }
 
-/// A program Stead runs on the host.
+/// A program that Stead runs on the host.
 struct Wanted {
     tool: Tool,
-    /// What is missing without it.
+    /// The consequence of not having the program.
     without: Cow<'static, str>,
-    /// How bad that is.
+    /// The verdict if the program is missing.
     verdict: Verdict,
 }
 
-/// Programs that Stead runs on the host, whatever the backend: name, Debian's package, what is missing without it, and
-/// how bad that is.
+/// The programs that Stead runs with any backend, as (name, Debian package, impact if missing, verdict if missing).
 const TOOLS: [(&str, &str, &str, Verdict); 8] = [
-    ("curl", "curl", "programs that recipes name by their addresses cannot be downloaded", Verdict::Warn),
-    ("dnsmasq", "dnsmasq-base", "networks have no DHCP and DNS, and clusters need both", Verdict::Fail),
+    ("curl", "curl", "recipes cannot download programs from URLs", Verdict::Warn),
+    ("dnsmasq", "dnsmasq-base", "networks will have no DHCP or DNS, which clusters require", Verdict::Fail),
     ("mksquashfs", "squashfs-tools", "images and overlays cannot be packed", Verdict::Warn),
     ("mmdebstrap", "mmdebstrap", "images cannot be built from Debian packages", Verdict::Warn),
     ("nft", "nftables", "networks with \"nat: true\" do not work", Verdict::Warn),
-    ("mkfs.ext4", "e2fsprogs", "disk outputs of images cannot be made", Verdict::Warn),
+    ("mkfs.ext4", "e2fsprogs", "disk outputs of images cannot be built", Verdict::Warn),
     ("xz", "xz-utils", "kernel modules and images cannot be unpacked", Verdict::Warn),
-    ("zstd", "zstd", "images in zstd cannot be unpacked", Verdict::Warn),
+    ("zstd", "zstd", "zstd-compressed images cannot be unpacked", Verdict::Warn),
 ];
 
-/// Programs that Stead runs on the host: its own and those of the backends.
+/// Returns all required programs, including those of the backends.
 fn tools() -> impl Iterator<Item = Wanted> {
     let own = TOOLS.iter().map(|&(name, package, without, verdict)| Wanted {
         tool: Tool { name, package: Some(package) },
@@ -75,23 +70,23 @@ fn tools() -> impl Iterator<Item = Wanted> {
     own.chain(of_backends)
 }
 
-/// Looks at the host, with what is free where state is kept.
+/// Collects all host facts, including the slow ones. Free disk space is measured at `state_dir`.
 pub fn observe(state_dir: &Path) -> HostFacts {
     let facts = host::observe(state_dir, tools().map(|t| t.tool.name));
     HostFacts { go: host::go_version(), containers: host::containers(), probed: backend::probe(), ..facts }
 }
 
-/// Enough for an image with an engine, the changes of three machines and a pool.
+/// Enough for an image with an engine, the writable layers of three machines and a storage pool.
 const ENOUGH_DISK: Bytes = Bytes::gib(5);
-/// More than most hosts have memory for.
+/// More containers than most hosts have memory for.
 const ENOUGH_CONTAINERS: u64 = 100;
-/// Twice what three namespace machines with an engine and two instances take.
+/// Twice the memory used by three namespace machines that run an engine and two instances.
 const ENOUGH_MEMORY: Bytes = Bytes::gib(1);
 
-/// Judges the facts, in the order in which a person would fix things. Pure.
+/// Evaluates the host facts. The checks are ordered as a user should fix them.
 pub fn checks(facts: &HostFacts) -> Vec<Check> {
     let mut all = vec![root(facts), auto(facts)];
-    // Nobody is told to install what only those use who ask for it.
+    // Omit opt-in backends that are not installed, so that users are not prompted to install them.
     let concerns = |b: &&Backend| backend::concerns(**b, facts);
     all.extend(ALL.iter().filter(concerns).map(|b| backend_check(facts, *b)));
     all.extend(tools().filter_map(|wanted| tool_check(facts, &wanted)));
@@ -108,12 +103,12 @@ fn check(name: &str, ok: Verdict, detail: impl Into<String>, fix: Option<&str>) 
 
 fn root(facts: &HostFacts) -> Check {
     match facts.root {
-        true => check("root", Verdict::Ok, "stead runs as root", None),
+        true => check("root", Verdict::Ok, "running as root", None),
         false => check(
             "root",
             Verdict::Warn,
-            "stead does not run as root: machines are virtual ones",
-            Some("run stead as root for machines in namespaces"),
+            "not running as root: only VM backends are available",
+            Some("run stead as root to use the namespace backend"),
         ),
     }
 }
@@ -122,33 +117,33 @@ fn auto(facts: &HostFacts) -> Check {
     let choice = backend::choose(facts);
     let works = backend::obstacles(choice.backend, facts).is_empty();
     let verdict = if works { Verdict::Ok } else { Verdict::Fail };
-    let detail = format!("auto means {}: {}", choice.backend, choice.why);
-    check("backend", verdict, detail, Some("fix what keeps one of the backends below from working"))
+    let detail = format!("auto selects {}: {}", choice.backend, choice.why);
+    check("backend", verdict, detail, Some("meet the requirements of one of the backends below"))
 }
 
 fn backend_check(facts: &HostFacts, backend: Backend) -> Check {
     let name = format!("backend {backend}");
     let obstacles = backend::obstacles(backend, facts);
     if !obstacles.is_empty() {
-        let fix = "fix the checks below that name these";
+        let fix = "see the checks below for how to fix these";
         return check(&name, Verdict::Warn, obstacles.join(", "), Some(fix));
     }
     let detail = match backend::accelerator(backend, facts) {
-        None => "works, on this host's kernel",
-        Some(Accelerator::Kvm) => "works, with KVM",
-        Some(Accelerator::Tcg) => "works, by emulation, which is slow",
+        None => "works, using the host's kernel",
+        Some(Accelerator::Kvm) => "works, using KVM",
+        Some(Accelerator::Tcg) => "works, using slow emulation",
     };
     check(&name, Verdict::Ok, detail, None)
 }
 
-/// Nothing for a program that Debian has no package of: its backend's check tells.
+/// Returns `None` for a program that has no Debian package. Its backend's check reports it instead.
 fn tool_check(facts: &HostFacts, wanted: &Wanted) -> Option<Check> {
     let Tool { name, package } = wanted.tool;
     let package = package?;
     Some(match facts.tools.get(name).and_then(Option::as_ref) {
         Some(path) => match facts.probed.get(name) {
             Some(Probed { lacks, .. }) if !lacks.is_empty() => {
-                let fix = format!("install a newer or more complete one: {}", wanted.tool.source());
+                let fix = format!("install a newer or more complete build; {}", wanted.tool.source());
                 check(name, wanted.verdict, lacks.join(", "), Some(&fix))
             }
             Some(Probed { version, .. }) => {
@@ -165,20 +160,21 @@ fn tool_check(facts: &HostFacts, wanted: &Wanted) -> Option<Check> {
     })
 }
 
-/// Only recipes with programs from Go modules need it.
+/// Checks Go, which is needed only for recipes that build programs from Go modules.
 fn go(facts: &HostFacts) -> Check {
     let needed = SHIPPED_RECIPES_NEED;
     let fix = format!(
-        "install Go {needed} or newer (apt-get install golang-go where the suite has it), first in PATH"
+        "install Go {needed} or newer and put it first in PATH (apt-get install golang-go, if your release \
+         has that version)"
     );
     let Some(found) = &facts.go else {
-        let detail = "not installed: programs of recipes cannot be built from Go modules";
+        let detail = "not installed: recipes cannot build programs from Go modules";
         return check("go", Verdict::Warn, detail, Some(&fix));
     };
     let version = |text: &str| text.parse::<GoVersion>().ok();
     match (version(found), version(needed)) {
         (Some(have), Some(need)) if have < need => {
-            let detail = format!("{have} is too old for programs of the shipped recipes, which need {need}");
+            let detail = format!("{have} is too old for the built-in recipes, which need {need}");
             check("go", Verdict::Warn, detail, Some(&fix))
         }
         _ => check("go", Verdict::Ok, found.clone(), None),
@@ -188,27 +184,27 @@ fn go(facts: &HostFacts) -> Check {
 fn kvm(facts: &HostFacts) -> Check {
     let (verdict, detail, fix) = match (facts.kvm, &facts.cpu_virtualisation) {
         (Device::Opens, Some(flag)) => {
-            (Verdict::Ok, format!("/dev/kvm opens and the processor has {flag}"), None)
+            (Verdict::Ok, format!("/dev/kvm is accessible and the CPU supports {flag}"), None)
         }
         (Device::Opens, None) => (
             Verdict::Warn,
-            "/dev/kvm opens, but the processor shows neither vmx nor svm: a virtual machine would be created and never \
-             run; qemu emulates"
+            "/dev/kvm is accessible, but the CPU supports neither vmx nor svm, so KVM guests would never \
+             run; qemu will use emulation"
                 .to_owned(),
-            Some("if this host is a virtual machine, enable nested virtualisation on its host"),
+            Some("if this host is a VM, enable nested virtualisation on its hypervisor"),
         ),
         (Device::Refused, _) => {
-            (Verdict::Warn, "/dev/kvm does not open".to_owned(), Some("run stead as root, or join group kvm"))
+            (Verdict::Warn, "cannot open /dev/kvm".to_owned(), Some("run stead as root, or add your user to the kvm group"))
         }
         (Device::Missing, Some(flag)) => (
             Verdict::Warn,
-            format!("the processor has {flag}, but there is no /dev/kvm"),
+            format!("the CPU supports {flag}, but /dev/kvm does not exist"),
             Some(if flag == "vmx" { "modprobe kvm_intel" } else { "modprobe kvm_amd" }),
         ),
         (Device::Missing, None) => (
             Verdict::Warn,
-            "no /dev/kvm, and the processor shows neither vmx nor svm; qemu emulates".to_owned(),
-            Some("enable virtualisation in the firmware, or nested virtualisation on the host of this machine"),
+            "/dev/kvm does not exist and the CPU supports neither vmx nor svm; qemu will use emulation".to_owned(),
+            Some("enable virtualisation in the firmware or, if this host is a VM, nested virtualisation on its hypervisor"),
         ),
     };
     check("kvm", verdict, detail, fix)
@@ -216,17 +212,17 @@ fn kvm(facts: &HostFacts) -> Check {
 
 fn tun(facts: &HostFacts) -> Check {
     match facts.tun {
-        Device::Opens => check("tun", Verdict::Ok, "/dev/net/tun opens", None),
+        Device::Opens => check("tun", Verdict::Ok, "/dev/net/tun is accessible", None),
         Device::Refused => check(
             "tun",
             Verdict::Warn,
-            "/dev/net/tun does not open: qemu machines have no network",
+            "cannot open /dev/net/tun: qemu machines will have no network",
             Some("run stead as root"),
         ),
         Device::Missing => check(
             "tun",
             Verdict::Warn,
-            "no /dev/net/tun: qemu machines have no network",
+            "/dev/net/tun does not exist: qemu machines will have no network",
             Some("modprobe tun"),
         ),
     }
@@ -239,8 +235,8 @@ fn namespaces(facts: &HostFacts) -> Check {
         false => check(
             "namespaces",
             Verdict::Fail,
-            format!("the kernel has no {} namespaces", missing.join(", ")),
-            Some("boot a kernel with CONFIG_NAMESPACES and its parts"),
+            format!("the kernel does not support {} namespaces", missing.join(", ")),
+            Some("boot a kernel built with CONFIG_NAMESPACES and all of its sub-options"),
         ),
     }
 }
@@ -256,7 +252,7 @@ fn cgroups(facts: &HostFacts) -> Check {
                 Some("mount -t cgroup2 cgroup2 /sys/fs/cgroup"),
             );
         }
-        (true, true) => "hybrid (version 1 controllers beside version 2)",
+        (true, true) => "hybrid (version 1 controllers alongside version 2)",
         (true, false) => "version 1",
         (false, true) => "version 2",
     };
@@ -267,19 +263,19 @@ fn cgroups(facts: &HostFacts) -> Check {
         false => check(
             "cgroups",
             Verdict::Warn,
-            format!("{version}, without {}: limits on these are refused", missing.join(", ")),
-            Some("boot without cgroup_disable=, or have the container's runtime delegate the controllers"),
+            format!("{version}, without {}: limits on these resources cannot be set", missing.join(", ")),
+            Some("boot without cgroup_disable=, or configure the container runtime to delegate these controllers"),
         ),
     }
 }
 
 fn loops(facts: &HostFacts) -> Check {
     match facts.loop_control {
-        Device::Opens => check("loop devices", Verdict::Ok, "/dev/loop-control opens", None),
+        Device::Opens => check("loop devices", Verdict::Ok, "/dev/loop-control is accessible", None),
         _ => check(
             "loop devices",
             Verdict::Warn,
-            "/dev/loop-control does not open: namespace machines have neither layers nor disks",
+            "cannot open /dev/loop-control: namespace machines cannot mount layers or disks",
             Some("modprobe loop"),
         ),
     }
@@ -287,19 +283,19 @@ fn loops(facts: &HostFacts) -> Check {
 
 fn filesystems(facts: &HostFacts) -> Vec<Check> {
     [
-        ("squashfs", "namespace machines have no root"),
-        ("overlay", "namespace machines have no root"),
+        ("squashfs", "namespace machines cannot mount their root filesystem"),
+        ("overlay", "namespace machines cannot mount their root filesystem"),
         ("ext4", "data disks of namespace machines cannot be mounted"),
-        ("btrfs", "engines in namespace machines have no btrfs pool on their storage disk"),
+        ("btrfs", "engines in namespace machines cannot create a btrfs pool on their storage disk"),
     ]
     .into_iter()
     .map(|(name, without)| match facts.filesystems.contains(name) {
-        true => check(name, Verdict::Ok, format!("kernel {} has it", facts.kernel), None),
+        true => check(name, Verdict::Ok, format!("supported by kernel {}", facts.kernel), None),
         false => check(
             name,
             Verdict::Warn,
-            format!("kernel {} does not have it: {without}", facts.kernel),
-            Some(&format!("modprobe {name}, or boot a kernel that has it")),
+            format!("not supported by kernel {}: {without}", facts.kernel),
+            Some(&format!("modprobe {name}, or boot a kernel that supports it")),
         ),
     })
     .collect()
@@ -311,8 +307,8 @@ fn subids(facts: &HostFacts) -> Check {
         false => check(
             "subuids",
             Verdict::Warn,
-            "root has no range in /etc/subuid or /etc/subgid: an engine on the host itself (not in a node) cannot \
-             start unprivileged instances",
+            "root has no range in /etc/subuid or /etc/subgid: an engine that runs directly on the host \
+             cannot start unprivileged instances",
             Some(
                 "apt-get install uidmap, then: usermod --add-subuids 1000000-1000999999 --add-subgids \
                   1000000-1000999999 root",
@@ -321,10 +317,10 @@ fn subids(facts: &HostFacts) -> Check {
     }
 }
 
-/// Judges [`HostFacts::containers`].
+/// Evaluates [`HostFacts::containers`].
 pub fn containers(room: u64) -> Check {
     let detail =
-        format!("the kernel's limits for one user leave room for some {room} more system containers");
+        format!("the kernel's per-user limits allow about {room} more system containers");
     let verdict = if room >= ENOUGH_CONTAINERS { Verdict::Ok } else { Verdict::Warn };
     check(
         "containers",
@@ -332,10 +328,11 @@ pub fn containers(room: u64) -> Check {
         if verdict == Verdict::Ok {
             detail
         } else {
-            format!("{detail}; the next ones seem to start, and die")
+            format!("{detail}; further containers will appear to start and then exit")
         },
         Some(
-            "sysctl fs.inotify.max_user_instances=8192 kernel.keys.maxkeys=2000, and the same in /etc/sysctl.d",
+            "run `sysctl fs.inotify.max_user_instances=8192 kernel.keys.maxkeys=2000` and persist both \
+             settings in /etc/sysctl.d",
         ),
     )
 }
@@ -347,7 +344,7 @@ fn disk(facts: &HostFacts) -> Check {
         "disk space",
         verdict,
         detail,
-        Some("free some space, or keep the state elsewhere; 5 GiB is comfortable"),
+        Some("free up disk space or move the state directory; 5 GiB is recommended"),
     )
 }
 
@@ -358,7 +355,7 @@ fn memory(facts: &HostFacts) -> Check {
         "memory",
         verdict,
         detail,
-        Some("stop something, or start fewer machines; three need at least 1 GiB"),
+        Some("free up memory or start fewer machines; three machines need at least 1 GiB"),
     )
 }
 
@@ -367,7 +364,7 @@ mod tests {
     use super::*;
     use crate::backend::tests::well as well_for_backends;
 
-    /// A host on which all is well.
+    /// Returns the facts of a host that passes every check.
     fn well() -> HostFacts {
         let mut facts = well_for_backends();
         facts.tools = tools().map(|t| (t.tool.name.to_owned(), Some("/bin/x".into()))).collect();
@@ -419,7 +416,7 @@ mod tests {
     fn little_room_for_containers_is_a_warning() {
         let all = checks(&HostFacts { containers: 8, ..well() });
         let Check { ok, detail, fix, .. } = find(&all, "containers");
-        assert!(*ok == Verdict::Warn && detail.contains("some 8 more system containers"), "{detail}");
+        assert!(*ok == Verdict::Warn && detail.contains("about 8 more system containers"), "{detail}");
         assert!(
             fix.as_ref().unwrap().contains("fs.inotify.max_user_instances=8192 kernel.keys.maxkeys=2000")
         );

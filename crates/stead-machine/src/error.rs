@@ -1,4 +1,4 @@
-//! What can go wrong with a machine, whichever backend starts it.
+//! The error type shared by all machine backends.
 
 use crate::{CgroupError, DaemonError, LinkError, TeardownError, host::Tool, layers::LayerError};
 use std::{io, path::PathBuf};
@@ -14,125 +14,98 @@ impl Failure for MachineError {
     }
 }
 
-/// Why a machine could not be started, watched or stopped.
+/// A failure to start, supervise or stop a machine.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
     /// Another supervisor holds the lock.
-    #[error("machine in {} already runs", .0.display())]
+    #[error("the machine in {} is already running", .0.display())]
     AlreadyRuns(PathBuf),
-    /// A file of the machine, or a disk.
     #[error(transparent)]
     Path(#[from] PathError),
-    /// Its layers.
     #[error(transparent)]
     Layer(#[from] LayerError),
-    /// Its cgroups.
     #[error(transparent)]
     Cgroup(#[from] CgroupError),
-    /// Its interfaces.
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// Its process.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
-    /// Something of the machine could not be removed.
-    #[error("cannot remove what the machine left")]
+    #[error("cannot clean up after the machine")]
     Teardown(#[source] TeardownError),
     /// The cluster's network namespace is missing.
-    #[error("cannot enter network namespace {netns} of the cluster")]
+    #[error("cannot enter the cluster's network namespace {netns}")]
     NoNetwork {
-        /// Its name.
         netns: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// Somebody's tap.
+    /// A user-supplied tap could not be opened.
     #[error("cannot use tap {tap}")]
     Tap {
-        /// Its name.
         tap: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A port of this host.
+    /// A host port could not be forwarded to the machine.
     #[error("cannot publish {port}")]
     Publish {
-        /// As it was asked for.
         port: PublishWord,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The network of one machine.
-    #[error("the machine's own network does not start: {0}")]
+    /// A standalone machine's user-mode network (passt) failed to start.
+    #[error("cannot start the machine's user-mode network: {0}")]
     Uplink(String),
-    /// Firecracker does not do as it is told.
+    /// Firecracker failed or rejected a request.
     #[error("firecracker: {0}")]
     Firecracker(String),
-    /// QEMU does not do as it is told.
+    /// QEMU failed or rejected a command.
     #[error("{0}")]
     Qemu(String),
-    /// The cluster that it runs on.
     #[error(transparent)]
     Remote(#[from] Box<crate::backend::RemoteMachineError>),
-    /// The kernel refused a step of the start.
+    /// A system call failed while starting the machine.
     #[error("cannot start machine {name}")]
     Start {
-        /// The machine.
         name: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The supervisor cannot start or watch a thread or process.
-    #[error("cannot watch the machine's process")]
+    /// The supervisor could not spawn or wait for a thread or process.
+    #[error("cannot monitor the machine's process")]
     Thread(#[source] io::Error),
-    /// A program could not be run.
     #[error("cannot run {}", .exe.display())]
     Exec {
-        /// The program.
         exe: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The spec lacks something its backend needs, or asks for more than it can do.
-    #[error("machine {name} cannot be a {backend} machine: {why}")]
+    /// The spec lacks a setting that the backend requires, or uses one that it does not support.
+    #[error("cannot run machine {name} on the {backend} backend: {why}")]
     Spec {
-        /// The machine.
         name: String,
-        /// The backend.
         backend: Backend,
-        /// What is missing, or too much.
         why: String,
     },
-    /// Another backend could.
-    #[error("backend {backend} cannot {what}")]
+    /// The backend does not support the requested operation.
+    #[error("the {backend} backend cannot {what}")]
     Unable {
-        /// The backend.
         backend: Backend,
-        /// What it was asked.
+        /// The operation, as a verb phrase.
         what: &'static str,
     },
-    /// A program is not installed.
     #[error("{} is not installed; {}", .0.name, .0.source())]
     Missing(Tool),
-    /// Its kernel panicked.
     #[error("the kernel of machine {name} panicked")]
     Panicked {
-        /// The machine.
         name: String,
     },
-    /// The machine ended neither by power off nor by reboot.
-    #[error("machine {name} crashed: {why}; the end of its console: {console}")]
+    /// The machine exited without powering off or rebooting.
+    #[error("machine {name} crashed: {why}; last console output: {console}")]
     Crashed {
-        /// The machine.
         name: String,
-        /// How it ended.
         why: String,
-        /// The end of its console.
+        /// The end of the console log.
         console: String,
     },
 }
@@ -144,7 +117,7 @@ impl From<io::Error> for MachineError {
 }
 
 impl MachineError {
-    /// Wraps an error on the way to the machine's first process.
+    /// Returns a function that wraps an I/O error from starting the machine `name`.
     pub(crate) fn start(name: &str) -> impl FnOnce(io::Error) -> Self + Copy + '_ {
         move |source| Self::Start { name: name.to_owned(), source }
     }

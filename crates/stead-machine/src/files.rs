@@ -1,6 +1,6 @@
-//! The files of a supervised directory: its lock, its state, its logs.
+//! Finds the process that holds a supervised directory's lock, and rotates its logs.
 //!
-//! Finds the holder of a lock and rotates logs. How files are written and locks taken is in `stead-files`.
+//! Atomic writes and locking are implemented in `stead-files`.
 
 use std::{
     collections::HashMap,
@@ -13,35 +13,36 @@ use std::{
 pub(crate) use stead_files::{Durability, Lock, private_dir, write, write_json};
 use stead_model::format::Stored;
 
-/// How long a supervisor tries to take its lock: a process that only tests the lock holds it for microseconds.
+/// How long a supervisor tries to take its lock. A process that merely tests the lock holds it for microseconds.
 pub(crate) const LOCK_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Whether a supervisor holds `<dir>/lock`. A lock that cannot be read counts as held: what may be running is neither
-/// started again nor taken for ended.
+/// Returns whether a supervisor holds `<dir>/lock`. An unreadable lock counts as held, so that a machine that may be
+/// running is never started twice or treated as stopped.
 pub(crate) fn is_supervised(dir: &Path) -> bool {
     Lock::is_held(&dir.join("lock")).unwrap_or(true)
 }
 
-/// The process that holds `<dir>/lock`, from the kernel: a pid read from a file may belong to another process by now.
+/// Returns the PID that holds `<dir>/lock`, according to the kernel. A PID stored in a file could have been reused.
 pub(crate) fn supervisor(dir: &Path) -> Option<i32> {
     Holders::now().of(dir)
 }
 
-/// Pids that hold exclusive flocks, by the inode of the locked file.
+/// The PIDs that hold exclusive flocks, keyed by the inode of the locked file.
 pub(crate) struct Holders(HashMap<u64, Vec<i32>>);
 
 impl Holders {
-    /// The present ones. The kernel's list has those of the whole host: whoever asks for many asks once.
+    /// Reads the current lock holders. `/proc/locks` covers the entire host, so read it once when checking many
+    /// directories.
     pub(crate) fn now() -> Self {
         Self::parse(&fs::read_to_string("/proc/locks").unwrap_or_default())
     }
 
-    /// The process that holds `<dir>/lock`.
+    /// Returns the PID that holds `<dir>/lock`.
     pub(crate) fn of(&self, dir: &Path) -> Option<i32> {
         let inode = dir.join("lock").metadata().ok()?.ino();
         match self.0.get(&inode)?.as_slice() {
             [only] => Some(*only),
-            // Two filesystems may use the same inode number: then the state file decides.
+            // Different filesystems can share an inode number, so use the state file to disambiguate.
             several => {
                 // Every version of the file has this key.
                 let state: serde_json::Value =
@@ -52,11 +53,12 @@ impl Holders {
         }
     }
 
-    /// From the text of `/proc/locks`.
+    /// Parses the contents of `/proc/locks`.
     fn parse(locks: &str) -> Self {
         let mut holders: HashMap<u64, Vec<i32>> = HashMap::new();
         for line in locks.lines() {
-            // `1: FLOCK ADVISORY WRITE pid major:minor:inode 0 EOF`; `1: -> FLOCK …` is one that waits.
+            // Holders look like `1: FLOCK ADVISORY WRITE pid major:minor:inode 0 EOF`, and waiters like `1: -> FLOCK
+            // …`.
             let mut words = line.split_ascii_whitespace().skip(1);
             if words.next() != Some("FLOCK") || words.nth(1) != Some("WRITE") {
                 continue;
@@ -71,17 +73,17 @@ impl Holders {
     }
 }
 
-/// Reads JSON; `None` when the file is missing or damaged.
+/// Reads a JSON file. Returns `None` if it is missing or corrupt.
 pub(crate) fn read_json<T: Stored>(path: &Path) -> Option<T> {
     stead_files::read_json(path).ok().flatten()
 }
 
-/// The end of a log, for an error: at most `max` bytes.
+/// Returns at most the last `max` bytes of a log, for use in an error message.
 pub(crate) fn tail(path: &Path, max: u64) -> String {
     stead_files::tail(path, max).trim().to_owned()
 }
 
-/// A log with a bound: when full it becomes `<name>.1` and starts anew.
+/// A size-limited log. When full, the file is renamed to `<name>.1` and a new one is started.
 #[derive(Debug)]
 pub(crate) struct RotatingLog {
     path: PathBuf,
@@ -91,14 +93,13 @@ pub(crate) struct RotatingLog {
 }
 
 impl RotatingLog {
-    /// Opens for appending.
+    /// Opens the log for appending.
     pub(crate) fn open(path: PathBuf, max: u64) -> io::Result<Self> {
         let file = File::options().append(true).create(true).mode(0o600).open(&path)?;
         let written = file.metadata()?.len();
         Ok(Self { path, file, written, max })
     }
 
-    /// Starts anew when full.
     pub(crate) fn turn_if_full(&mut self) -> io::Result<()> {
         if self.written < self.max {
             return Ok(());
@@ -123,8 +124,8 @@ impl Write for RotatingLog {
     }
 }
 
-/// Copies `from` into a rotating log until its end, on a thread. Reading goes on when the disk is full: the log loses
-/// lines, and the machine does not block.
+/// Spawns a thread that copies `from` into a rotating log until end of file. If the disk is full, output is dropped so
+/// that the machine does not block.
 pub(crate) fn log_from(mut from: impl Read + Send + 'static, path: PathBuf, max: u64) -> io::Result<()> {
     let mut log = RotatingLog::open(path, max)?;
     std::thread::Builder::new().name("log".to_owned()).spawn(move || {

@@ -1,4 +1,4 @@
-//! A machine that has been started, as its supervisor sees it.
+//! The interface through which a supervisor controls a running machine.
 
 use crate::Absence;
 use futures_util::future::LocalBoxFuture;
@@ -9,23 +9,25 @@ use tokio::sync::watch;
 pub(crate) enum Exit {
     /// The guest powered off.
     PowerOff,
-    /// The guest wants to be booted again.
+    /// The guest requested a reboot.
     Reboot,
-    /// Anything else, and why.
+    /// Any other exit, with its cause.
     Crashed(String),
 }
 
-/// One boot of a machine: the process that runs it.
+/// The process that runs one boot of a machine.
 pub(crate) trait Guest {
-    /// Process id, as the host knows it.
+    /// Returns the process's PID on the host.
     fn pid(&self) -> i32;
-    /// Waits for its end; may be dropped and called again until it has answered.
+    /// Waits for the guest to exit. Cancel-safe: it can be called again until it has returned.
     fn exit(&mut self) -> LocalBoxFuture<'_, Exit>;
-    /// Asks it to shut down cleanly. Called once; whoever may miss the request is asked again by the implementation.
+    /// Requests a graceful shutdown. This is called only once, so implementations must repeat the request if the guest
+    /// could miss it.
     fn ask_to_end(&self);
-    /// Ends it at once.
+    /// Stops the guest immediately.
     fn kill(&self);
-    /// Why it does not run at the moment. One on this host runs until it ends, and has no sender.
+    /// Returns a channel that reports why the guest is temporarily unavailable. Local guests run until they exit, so
+    /// their channel never changes.
     fn absence(&self) -> watch::Receiver<Option<Absence>> {
         watch::channel(None).1
     }

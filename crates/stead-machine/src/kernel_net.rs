@@ -1,5 +1,7 @@
-//! The network of a machine that shares a network namespace with nothing but its supervisor, as in a pod: by the kernel's own means,
-//! taps, NAT and VXLAN. Faster than passt and the switch; needs CAP_NET_ADMIN and `/dev/net/tun`.
+//! Kernel networking (taps, NAT and VXLAN) for a machine whose supervisor has a network namespace to itself, as in a
+//! pod.
+//!
+//! This is faster than passt and the userspace switch, but requires CAP_NET_ADMIN and `/dev/net/tun`.
 
 use crate::{
     LinkError, links,
@@ -16,58 +18,52 @@ use std::{
 use stead_model::MacAddress;
 use stead_os::{CommandError, PathContext, PathError, Program};
 
-/// The machine's tap with the way out. Laid out as passt's network is.
+/// The machine's egress tap. It uses the same addresses as passt's network.
 pub const WAY: &str = "node-way";
-/// Its tap on the LAN.
+/// The machine's tap on the LAN.
 pub const LAN: &str = "node-lan";
-/// The LAN's bridge.
 const BRIDGE: &str = "lan";
-/// Its way to peers.
+/// The VXLAN device that connects the LAN to its peers.
 const TUNNELS: &str = "lan-peers";
-/// The LAN's name in VXLAN. Others of a host are in other network namespaces.
+/// The LAN's VXLAN ID. It can be fixed, because other LANs on the host are in other network namespaces.
 const VNI: u32 = 7331;
-/// What VXLAN adds to a frame's payload: headers of Ethernet, IPv6, UDP and its own.
+/// The VXLAN encapsulation overhead in bytes: the Ethernet, IPv6, UDP and VXLAN headers.
 const OVERHEAD: u16 = 14 + 40 + 8 + 8;
-/// Ethernet's usual MTU.
+/// The standard Ethernet MTU.
 const MTU: u16 = 1500;
 
-/// The network cannot be made.
+/// A failure to set up kernel networking.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelNetError {
-    /// A tap cannot be opened.
-    #[error("cannot make tap {name}")]
+    #[error("cannot create tap {name}")]
     Tap {
-        /// Its name.
         name: &'static str,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A link, or its address.
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// nft is not there, or refuses the rules.
+    /// `nft` is missing or rejected the rules.
     #[error(transparent)]
     Nft(#[from] CommandError),
-    /// Packets are not forwarded.
+    /// IP forwarding could not be enabled.
     #[error(transparent)]
     Path(#[from] PathError),
 }
 
-/// Whether packets are forwarded.
 const FORWARDS: &str = "/proc/sys/net/ipv4/ip_forward";
 
-/// What a namespace does not allow or have for it. Blocks.
+/// Describes each requirement of kernel networking that this network namespace does not meet. Blocks.
 pub fn obstacles() -> Vec<String> {
     let mut obstacles = Vec::new();
     if !forwards() && rustix::fs::access(FORWARDS, rustix::fs::Access::WRITE_OK).is_err() {
         obstacles.push(
-            "it does not forward packets: the pod's securityContext may set the sysctl net.ipv4.ip_forward"
+            "IP forwarding is disabled: set the sysctl net.ipv4.ip_forward in the pod's securityContext"
                 .to_owned(),
         );
     }
     if stead_os::command::find("nft").is_none() {
-        obstacles.push("nft is not in the image".to_owned());
+        obstacles.push("nft is not installed in the image".to_owned());
     }
     obstacles
 }
@@ -76,13 +72,12 @@ fn forwards() -> bool {
     fs::read_to_string(FORWARDS).is_ok_and(|text| text.trim() == "1")
 }
 
-/// Makes the machine's taps and all around them; what an earlier container of the pod has left is made anew. `port`: that of the
-/// tunnels, by UDP. `published`: ports that lead to the machine. Returns the LAN's MTU. Blocks.
+/// Creates the machine's taps, bridge, VXLAN device and NAT rules, replacing any left by an earlier container of the
+/// pod. Returns the LAN's MTU. Blocks.
 ///
-/// # Errors
-/// [`KernelNetError`].
+/// `port` is the UDP port for VXLAN, and `published` lists the ports to forward to the machine.
 pub fn make(port: u16, published: &[u16]) -> Result<u16, KernelNetError> {
-    // Before there is a way for anybody's frames.
+    // Install the filter first, so that no unknown host can send frames in the meantime.
     nft(&peer_rules(port, &BTreeSet::new()))?;
     nft(&rules(published, resolver()))?;
     for name in [WAY, LAN] {
@@ -110,24 +105,22 @@ pub fn make(port: u16, published: &[u16]) -> Result<u16, KernelNetError> {
     Ok(mtu)
 }
 
-/// The MTU of the machine's way out beside a LAN of this MTU, if that is less than the usual one.
+/// Returns the MTU of the egress tap for a LAN with MTU `lan`, or `None` if the standard MTU works.
 pub fn way_mtu(lan: u16) -> Option<u16> {
     Some(lan.saturating_add(OVERHEAD)).filter(|mtu| *mtu < MTU)
 }
 
-/// Makes these the LAN's peers: nobody else's frames are taken. Blocks.
-///
-/// # Errors
-/// [`KernelNetError`].
+/// Sets the LAN's peers. Frames from any other address are dropped. Blocks.
 pub fn connect(port: u16, peers: &BTreeSet<IpAddr>) -> Result<(), KernelNetError> {
     nft(&peer_rules(port, peers))?;
     Ok(netlink::with(None, async |links: Links| links.connect_vxlan(TUNNELS, peers.clone()).await)?)
 }
 
-/// Leads connections of this namespace's own to a port of the machine: the kernel's rules are for those from outside. Never ends.
+/// Proxies local connections on `port` to the machine, because the DNAT rules apply only to external connections. Runs
+/// forever.
 ///
 /// # Errors
-/// The port is in use.
+/// Fails if the port is in use.
 pub async fn relay(port: u16) -> io::Result<()> {
     relay::relay(port, false, (uplink::ADDRESS.0, port).into()).await
 }
@@ -136,13 +129,13 @@ fn nft(rules: &str) -> Result<(), CommandError> {
     Program::new("nft").package("nftables").arg(rules).run().map(drop)
 }
 
-/// The pod's own resolver.
+/// Returns the pod's first IPv4 DNS server.
 fn resolver() -> Option<Ipv4Addr> {
     let text = fs::read_to_string("/etc/resolv.conf").ok()?;
     text.lines().find_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok())
 }
 
-/// Out by this namespace's address, and in by its ports only.
+/// Returns nftables rules that masquerade the machine's egress and admit only connections to published ports.
 fn rules(published: &[u16], resolver: Option<Ipv4Addr>) -> String {
     let (machine, prefix) = uplink::ADDRESS;
     let network = Ipv4Net::new_assert(machine, prefix).trunc();
@@ -164,7 +157,7 @@ fn rules(published: &[u16], resolver: Option<Ipv4Addr>) -> String {
     )
 }
 
-/// Frames of the LAN come from peers only.
+/// Returns nftables rules that accept VXLAN packets only from `peers`.
 fn peer_rules(port: u16, peers: &BTreeSet<IpAddr>) -> String {
     let of = |is_v4: bool, word: &str| {
         let all: Vec<String> =

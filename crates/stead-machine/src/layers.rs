@@ -1,6 +1,7 @@
-//! Squashfs layers mounted on the host, once for all namespace machines of a cluster.
+//! Mounts squashfs layers on the host, once for all namespace machines of a cluster.
 //!
-//! Owns the mount points under one directory. Does not own the layer files, nor how nodes stack them.
+//! This module manages the mount points under one directory. The layer files belong to the image store, and nodes stack
+//! the layers themselves.
 
 use crate::{
     TeardownError,
@@ -20,61 +21,50 @@ use std::{
 };
 use stead_os::{LoopDevice, PathError, loops::Options, mountinfo};
 
-/// A layer could not be mounted.
+/// A failure to mount or unmount a layer.
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
-    /// The file cannot be read.
     #[error("cannot read layer {}", .path.display())]
     Open {
-        /// The layer.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The directory for mount points cannot be used.
+    /// The directory that holds the mount points is unusable.
     #[error("cannot use directory {} for layers", .path.display())]
     Directory {
-        /// The directory.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// No loop device could be attached to it.
+    /// The layer could not be attached to a loop device.
     #[error(transparent)]
     Loop(PathError),
-    /// The mount table cannot be read.
+    /// The mount table could not be read.
     #[error(transparent)]
     Mounts(PathError),
-    /// The kernel does not mount it.
     #[error("cannot mount layer {} at {}", .path.display(), .at.display())]
     Mount {
-        /// The layer.
         path: PathBuf,
-        /// Mount point.
         at: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It cannot be unmounted.
     #[error("cannot unmount layer at {}", .at.display())]
     Unmount {
-        /// Mount point.
         at: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
 }
 
-/// Mounts each layer at `<dir>/<key>` unless it is mounted there, and returns the mount points in order. The key is the
-/// digest in a content-addressed file's name, or else a digest of the file's identity, so that a replaced file is a new
-/// layer.
+/// Mounts each layer at `<dir>/<key>` unless it is already mounted, and returns the mount points in order.
+///
+/// The key is the digest in a content-addressed file's name. For other files it is a hash of the inode, size and
+/// timestamps, so a replaced file counts as a new layer.
 ///
 /// # Errors
-/// [`LayerError`] about the first layer that cannot be mounted; those before it stay mounted.
+/// Fails at the first layer that cannot be mounted. Earlier layers stay mounted.
 pub fn mount_all(dir: &Path, layers: &[PathBuf]) -> Result<Vec<PathBuf>, LayerError> {
     let directory = |source| LayerError::Directory { path: dir.to_owned(), source };
     files::private_dir(dir).map_err(directory)?;
@@ -87,14 +77,14 @@ pub fn mount_all(dir: &Path, layers: &[PathBuf]) -> Result<Vec<PathBuf>, LayerEr
     let points = match points {
         Ok(points) => points,
         Err(_) => {
-            // The error names the layer that cannot be read.
+            // Find the unreadable layer so that the error can name it.
             for path in layers {
                 fs::File::open(path).map_err(|source| LayerError::Open { path: path.clone(), source })?;
             }
             points?
         }
     };
-    // Every start of a machine comes here; most find all layers mounted and need no lock.
+    // Fast path: usually all layers are already mounted, so no lock is needed.
     if mounted_under(dir)?.is_superset(&points.iter().cloned().collect()) {
         return Ok(points);
     }
@@ -111,24 +101,24 @@ fn mount(path: &Path, at: &Path) -> Result<(), LayerError> {
     let options = Options { read_only: true, autoclear: true, ..Options::default() };
     let device = LoopDevice::attach(path, &options).map_err(LayerError::Loop)?;
     files::private_dir(at).map_err(failed)?;
-    // The flags are for processes of the host; the overlay of a node has its own.
+    // These flags restrict host processes. A node's overlay mount has its own flags.
     let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
     rustix::mount::mount(device.path(), at, "squashfs", flags, None).map_err(|e| failed(e.into()))
 }
 
-/// Unmounts what is mounted under `dir`, except the given layers, which running machines use.
+/// Unmounts everything under `dir` except the layers in `keep`, which running machines use.
 ///
 /// # Errors
-/// Every mount point that could not be unmounted.
+/// Reports every mount point that could not be unmounted.
 pub fn prune(dir: &Path, keep: &[PathBuf]) -> Result<(), TeardownError> {
     let keep: BTreeSet<String> = keep.iter().filter_map(|layer| key(layer).ok()).collect();
     unmount(dir, |name| !keep.contains(name))
 }
 
-/// Unmounts everything mounted under `dir` and removes the mount points. Idempotent.
+/// Unmounts everything under `dir` and removes the mount points. Idempotent.
 ///
 /// # Errors
-/// Every mount point that could not be unmounted.
+/// Reports every mount point that could not be unmounted.
 pub fn unmount_all(dir: &Path) -> Result<(), TeardownError> {
     unmount(dir, |_| true)
 }
@@ -160,7 +150,7 @@ fn unmount(dir: &Path, goes: impl Fn(&str) -> bool) -> Result<(), TeardownError>
     failures.into_result()
 }
 
-/// Unmounts a mount even while a shell is in it: it disappears at once, and is released when the shell leaves.
+/// Unmounts `at`, lazily if it is busy, for example because a shell's working directory is inside it.
 fn detach(at: &Path) -> io::Result<()> {
     match rustix::mount::unmount(at, UnmountFlags::NOFOLLOW) {
         Err(Errno::BUSY) => Ok(rustix::mount::unmount(at, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH)?),
@@ -182,12 +172,12 @@ fn mounted_under(dir: &Path) -> Result<BTreeSet<PathBuf>, LayerError> {
         .collect())
 }
 
-/// Name of a layer's mount point.
+/// Returns the name of a layer's mount point.
 fn key(layer: &Path) -> io::Result<String> {
     let stem = layer.file_stem().unwrap_or_default().to_string_lossy();
     let hex = stem.rsplit(['-', '_', ':', '.']).next().unwrap_or_default();
     if hex.len() == 64 && hex.bytes().all(|b| b.is_ascii_hexdigit()) {
-        // Half of a SHA-256 is unique enough, and the mount options of many layers fit in a page.
+        // Half of a SHA-256 is unique enough, and keeps the mount options for many layers within one page.
         return Ok(hex[..32].to_ascii_lowercase());
     }
     let meta = fs::metadata(layer)?;

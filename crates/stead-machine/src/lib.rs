@@ -1,10 +1,10 @@
-//! Machine spec to invocation to supervised process; the host networks machines are on; `doctor`.
+//! Starts and supervises machines on every backend, manages their host networks, and implements `stead doctor`.
 //!
-//! A machine is supervised by its own process (`stead machine supervise FILE`, [`supervise::run`]); the command line that
-//! started it may die and come back. That process holds an exclusive `flock` on `<dir>/lock` for as long as it lives:
-//! the lock, not a pid, says whether a machine runs.
+//! Each machine has its own supervisor process (`stead machine supervise FILE`, [`supervise::run`]), which outlives the
+//! command that started it. The supervisor holds an exclusive `flock` on `<dir>/lock` until it exits. That lock, not a
+//! PID, determines whether a machine is running.
 
-// Whoever watches over a machine must not end because a line cannot be written: `stead_os::note`.
+// `eprintln!` panics if the write fails, which would kill a supervisor. Use `stead_os::note` instead.
 #![deny(clippy::print_stderr)]
 
 pub mod backend;
@@ -36,7 +36,7 @@ pub mod uplink;
 pub mod vm;
 mod wire;
 
-/// What reads the words of guests and of their virtual machine monitors: for fuzzing.
+/// Parsers of untrusted input from guests and VMMs, exported for fuzzing.
 pub mod parsers {
     pub use crate::{
         backend::firecracker::client::refusal as firecracker_refusal,

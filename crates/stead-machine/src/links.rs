@@ -1,4 +1,4 @@
-//! A machine's links on the host: their names, the cluster's network namespace that they are in, and taps on its bridges.
+//! Names, creates and deletes the host side of machines' NICs in a cluster's network namespace.
 
 use crate::{
     LinkError, MachineError, MachineSpec,
@@ -15,15 +15,14 @@ use std::{
 };
 use stead_model::NodeName;
 
-/// How often a tap is tried that is still busy: its last owner may just have been killed.
+/// The maximum number of attempts to open a busy tap. Its previous owner may just have been killed.
 const TAP_TRIES: u32 = 100;
 
-/// What stands at the host's end of a machine's interface.
+/// The kind of device on the host side of a NIC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LinkKind {
     /// One end of a veth pair.
     Veth,
-    /// A tap.
     Tap,
 }
 
@@ -36,16 +35,17 @@ impl LinkKind {
     }
 }
 
-/// Name of the host's end of an interface: unique in the cluster's namespace, within the kernel's 15 characters.
+/// Returns the name of a NIC's host side. It is unique within the cluster's namespace and fits the kernel's limit of 15
+/// characters.
 pub(crate) fn link_name(kind: LinkKind, node: &NodeName, index: usize) -> String {
     let digest = Sha256::digest(node.as_str());
     let hex: String = digest[..5].iter().map(|b| format!("{b:02x}")).collect();
     format!("{}{hex}{index}", kind.letter())
 }
 
-/// Deletes the host's ends of all interfaces of machines of one cluster.
+/// Deletes the host side of every NIC of the given machines, which must belong to one cluster.
 pub(crate) fn delete(kind: LinkKind, machines: &[&MachineSpec]) -> Result<(), LinkError> {
-    // Without the cluster's namespace there are none.
+    // A missing namespace has no links to delete.
     let Some(cluster) = machines.first().and_then(|m| netns::open(&m.netns).ok()) else { return Ok(()) };
     netlink::with(Some(cluster.as_fd()), async |links: Links| {
         for machine in machines {
@@ -62,7 +62,7 @@ pub(crate) fn open_netns(netns: &str) -> Result<OwnedFd, MachineError> {
     netns::open(netns).map_err(|source| MachineError::NoNetwork { netns: netns.to_owned(), source })
 }
 
-/// Opens a tap on a bridge in a cluster's namespace. It is gone with its last descriptor.
+/// Opens a tap on a bridge in a cluster's namespace. The tap is deleted when its last descriptor is closed.
 pub(crate) fn open_bridged_tap(
     machine: &str,
     tap: &str,
@@ -78,7 +78,7 @@ pub(crate) fn open_bridged_tap(
     Ok(open)
 }
 
-/// Opens a tap that leads nowhere, in a network namespace of its own.
+/// Opens an unconnected tap in a new network namespace.
 pub(crate) fn open_idle_tap() -> io::Result<OwnedFd> {
     netns::on_thread(|| {
         sys::unshare_thread(rustix::thread::UnshareFlags::NEWNET)?;
@@ -86,7 +86,7 @@ pub(crate) fn open_idle_tap() -> io::Result<OwnedFd> {
     })
 }
 
-/// Makes a tap on a bridge in a cluster's namespace that stays without a descriptor, for a program that opens it by its name.
+/// Creates a persistent tap on a bridge in a cluster's namespace, for a program that opens it by name.
 pub(crate) fn keep_bridged_tap(
     machine: &str,
     tap: &str,
@@ -98,7 +98,7 @@ pub(crate) fn keep_bridged_tap(
     sys::keep_tap(&open).map_err(MachineError::start(machine))
 }
 
-/// Opens a tap by its name.
+/// Opens a tap by name, retrying while it is busy.
 pub(crate) fn open_tap(name: &str) -> io::Result<OwnedFd> {
     let mut tries = 0;
     loop {

@@ -1,6 +1,6 @@
-//! Links, addresses and routes of a network namespace, by netlink, from blocking code.
+//! Manages the links, addresses and routes of a network namespace over netlink, callable from blocking code.
 //!
-//! Owns the netlink requests. Does not own which links there should be.
+//! Callers decide which links should exist.
 
 use crate::{netns, network::Drivers};
 use futures_util::{StreamExt, TryStreamExt};
@@ -24,10 +24,10 @@ use std::{
 };
 use stead_model::MacAddress;
 
-/// The hardware address by which a VXLAN device knows where to send what it has no other entry for.
+/// The all-zeros MAC address, which marks a VXLAN device's default (flood) destinations.
 const EVERYBODY: [u8; 6] = [0; 6];
 
-/// A netlink request failed.
+/// A failed netlink request.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {operation} {subject}")]
 pub struct LinkError {
@@ -46,27 +46,26 @@ fn failed<E: Into<Box<dyn std::error::Error + Send + Sync>>>(
     move |source| LinkError { operation, subject: subject.to_string(), source: source.into() }
 }
 
-/// No netlink socket can be opened.
+/// Wraps a failure to open a netlink socket.
 pub(crate) fn no_socket(source: io::Error) -> LinkError {
     failed("open", "a netlink socket")(source)
 }
 
-/// One end of a veth pair that goes into another namespace.
+/// The end of a veth pair that is placed in another namespace.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct VethPeer<'a> {
-    /// Its name there.
+    /// The interface name in that namespace.
     pub name: &'a str,
-    /// Where it goes.
     pub netns: BorrowedFd<'a>,
-    /// Hardware address; the kernel's choice when absent.
+    /// The MAC address. If `None`, the kernel picks one.
     pub mac: Option<MacAddress>,
 }
 
-/// The links of one namespace.
+/// A netlink connection to one network namespace.
 #[derive(Debug, Clone)]
 pub(crate) struct Links(Handle);
 
-/// Runs `work` with the links of a namespace (of the caller's own when `None`), on a thread of its own.
+/// Runs `work` on a dedicated thread with a netlink connection to `ns`, or to the caller's namespace if `ns` is `None`.
 pub(crate) fn with<T: Send>(
     ns: Option<BorrowedFd<'_>>,
     work: impl AsyncFnOnce(Links) -> Result<T> + Send,
@@ -88,23 +87,23 @@ pub(crate) fn with<T: Send>(
 }
 
 impl Links {
-    /// The link of that name.
+    /// Looks up a link by name.
     pub(crate) async fn find(&self, name: &str) -> Result<Option<LinkMessage>> {
         match self.0.link().get().match_name(name.to_owned()).execute().try_next().await {
             Ok(link) => Ok(link),
             Err(e) if is(&e, rustix::io::Errno::NODEV) => Ok(None),
-            Err(e) => Err(failed("look for link", name)(e)),
+            Err(e) => Err(failed("look up link", name)(e)),
         }
     }
 
     async fn index(&self, name: &str) -> Result<u32> {
         match self.find(name).await? {
             Some(link) => Ok(link.header.index),
-            None => Err(failed("find link", name)("there is no such link")),
+            None => Err(failed("find link", name)("no such link")),
         }
     }
 
-    /// Every link's name, index and kind.
+    /// Returns the name, index and kind of every link.
     pub(crate) async fn list(&self) -> Result<Vec<(String, u32, Option<InfoKind>)>> {
         let links: Vec<LinkMessage> =
             self.0.link().get().execute().try_collect().await.map_err(failed("list", "links"))?;
@@ -129,7 +128,7 @@ impl Links {
             .collect())
     }
 
-    /// Deletes a link, if it is there.
+    /// Deletes a link if it exists.
     pub(crate) async fn delete(&self, name: &str) -> Result<()> {
         let Some(link) = self.find(name).await? else { return Ok(()) };
         match self.0.link().del(link.header.index).execute().await {
@@ -138,14 +137,14 @@ impl Links {
         }
     }
 
-    /// Sets a link up.
+    /// Brings a link up.
     pub(crate) async fn up(&self, name: &str) -> Result<()> {
         let index = self.index(name).await?;
         let message = LinkUnspec::new_with_index(index).up().build();
-        self.0.link().change(message).execute().await.map_err(failed("set up link", name))
+        self.0.link().change(message).execute().await.map_err(failed("bring up link", name))
     }
 
-    /// Makes a bridge, or changes the existing one: up, with this MTU and exactly these addresses.
+    /// Creates or updates a bridge so that it is up and has the given MTU and exactly these addresses.
     pub(crate) async fn ensure_bridge(
         &self,
         name: &str,
@@ -153,9 +152,9 @@ impl Links {
         mtu: u16,
         addresses: &[IpNet],
     ) -> Result<()> {
-        // Without snooping, multicast (and so neighbour discovery) reaches every node; there is no querier.
-        // Without a hardware address of its own, a bridge takes the lowest of its ports. On each change the kernel drops
-        // all neighbour entries and the packets that wait for them: a connection would wait a second for TCP to retry.
+        // Disable multicast snooping, because there is no querier and neighbour discovery must reach every node.
+        // Set a fixed MAC address, or the bridge would adopt the lowest address among its ports. Each such change
+        // flushes the neighbour entries and their queued packets, which delays connections by a one-second TCP retry.
         let bridge = LinkBridge::new(name)
             .append_info_data(InfoBridge::MulticastSnooping(false))
             .address(mac.0.to_vec())
@@ -163,7 +162,7 @@ impl Links {
             .up()
             .build();
         match self.find(name).await? {
-            None => self.0.link().add(bridge).execute().await.map_err(failed("make bridge", name))?,
+            None => self.0.link().add(bridge).execute().await.map_err(failed("create bridge", name))?,
             Some(link) => {
                 let message = LinkUnspec::new_with_index(link.header.index).mtu(u32::from(mtu)).up().build();
                 self.0.link().change(message).execute().await.map_err(failed("set up bridge", name))?;
@@ -205,8 +204,10 @@ impl Links {
         }
     }
 
-    /// Makes these the only permanent neighbours of a link: they are never asked for, and do not count against the
-    /// kernel's limit of neighbours, which all namespaces share.
+    /// Sets a link's permanent neighbour entries, removing all others.
+    ///
+    /// Permanent entries need no ARP or neighbour discovery, and do not count against the kernel's neighbour limit,
+    /// which all namespaces share.
     pub(crate) async fn ensure_neighbours(
         &self,
         link: &str,
@@ -243,7 +244,7 @@ impl Links {
         Ok(())
     }
 
-    /// Addresses of one link or of all.
+    /// Lists the addresses of one link, or of all links if `link` is `None`.
     pub(crate) async fn addresses(&self, link: Option<u32>) -> Result<Vec<(AddressMessage, IpNet)>> {
         let mut request = self.0.address().get();
         if let Some(index) = link {
@@ -271,8 +272,8 @@ impl Links {
             .collect())
     }
 
-    /// Makes a veth pair: `name` here (on `bridge`, when given), its peer in another namespace. A pair of that name
-    /// is left from a machine that died; it is deleted first.
+    /// Creates a veth pair with `name` in this namespace, optionally on `bridge`, and its peer in another namespace. A
+    /// stale pair with the same name is deleted first.
     pub(crate) async fn add_veth(
         &self,
         name: &str,
@@ -298,17 +299,18 @@ impl Links {
             self.delete(name).await?;
             made = self.0.link().add(pair).execute().await;
         }
-        made.map_err(failed("make veth", name))?;
+        made.map_err(failed("create veth", name))?;
         if let Some(mac) = peer.mac.filter(|_| bridge.is_some()) {
-            // As if the bridge had heard from the machine: it sends what is for an unknown address to all others.
+            // Add a static FDB entry. Until the bridge learns the address, it would flood the machine's traffic to all
+            // ports.
             let entry = self.0.neighbours().add_bridge(self.index(name).await?, &mac.0);
             let entry = entry.state(NeighbourState::Noarp).replace();
-            entry.execute().await.map_err(failed("tell the bridge the address behind", name))?;
+            entry.execute().await.map_err(failed("add a bridge FDB entry for", name))?;
         }
         Ok(())
     }
 
-    /// Makes a VXLAN device on a bridge, anew if there is one: the kernel's Ethernet tunnels over UDP. It has no peers yet.
+    /// Creates a VXLAN device without peers and attaches it to a bridge, replacing any existing device of that name.
     pub(crate) async fn add_vxlan(
         &self,
         name: &str,
@@ -325,17 +327,17 @@ impl Links {
             .controller(self.index(bridge).await?)
             .up()
             .build();
-        self.0.link().add(link).execute().await.map_err(failed("make VXLAN device", name))
+        self.0.link().add(link).execute().await.map_err(failed("create VXLAN device", name))
     }
 
-    /// Makes these the peers of a VXLAN device: what is for everybody, or for an address that has not been heard of, goes to each.
+    /// Sets the peers of a VXLAN device. Broadcast and unknown unicast frames are sent to every peer.
     pub(crate) async fn connect_vxlan(&self, name: &str, mut peers: BTreeSet<IpAddr>) -> Result<()> {
         let index = self.index(name).await?;
         let request = self.0.neighbours().get().set_address_family(AddressFamily::Bridge);
         let found: Vec<NeighbourMessage> =
             request.execute().try_collect().await.map_err(failed("list peers of", name))?;
         for entry in found.into_iter().filter(|entry| entry.header.ifindex == index) {
-            // Entries that were learnt go with time.
+            // Learned entries expire on their own.
             let Some((peer, _)) = neighbour_of(&entry).filter(|(_, mac)| mac[..] == EVERYBODY) else {
                 continue;
             };
@@ -349,7 +351,7 @@ impl Links {
             entry.message_mut().header.flags = NeighbourFlags::Own;
             let mut message =
                 NetlinkMessage::from(RouteNetlinkMessage::NewNeighbour(entry.message_mut().clone()));
-            // One address has several entries.
+            // Append, because the flood address has one entry per peer.
             message.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_APPEND;
             let mut answers = self.0.clone().request(message).map_err(failed("connect", peer))?;
             while let Some(answer) = answers.next().await {
@@ -361,7 +363,7 @@ impl Links {
         Ok(())
     }
 
-    /// Puts a link on a bridge and sets it up.
+    /// Attaches a link to a bridge and brings it up.
     pub(crate) async fn attach(&self, name: &str, bridge: &str, mtu: u16) -> Result<()> {
         let controller = self.index(bridge).await?;
         let message = LinkUnspec::new_with_index(self.index(name).await?)
@@ -377,13 +379,14 @@ impl Links {
             .map_err(failed("attach", format!("{name} to bridge {bridge}")))
     }
 
-    /// Turns ARP off on a link: this namespace does not answer there for its other addresses.
+    /// Disables ARP on a link, so that this namespace does not reply there for its other addresses.
     pub(crate) async fn without_arp(&self, name: &str) -> Result<()> {
         let message = LinkUnspec::new_with_index(self.index(name).await?).arp(false).build();
-        self.0.link().change(message).execute().await.map_err(failed("turn ARP off on", name))
+        self.0.link().change(message).execute().await.map_err(failed("disable ARP on", name))
     }
 
-    /// Index of the bridge that a link is on; `None` if it is on none, or does not exist.
+    /// Returns the index of the bridge that a link is attached to, or `None` if the link is unattached or does not
+    /// exist.
     pub(crate) async fn bridge_of(&self, name: &str) -> Result<Option<u32>> {
         let link = self.find(name).await?;
         Ok(link.and_then(|link| {
@@ -394,30 +397,31 @@ impl Links {
         }))
     }
 
-    /// Tests whether the kernel has bonds and VLAN interfaces. Leaves links behind: for a temporary namespace.
+    /// Tests whether the kernel supports bonds and VLAN interfaces. This leaves links behind, so use a temporary
+    /// namespace.
     pub(crate) async fn drivers(&self) -> Result<Drivers> {
         let bond = self.0.link().add(LinkBond::new("bond").build()).execute().await;
         let dummy = LinkVeth::new("one", "two").build();
-        self.0.link().add(dummy).execute().await.map_err(failed("make veth", "one"))?;
+        self.0.link().add(dummy).execute().await.map_err(failed("create veth", "one"))?;
         let vlan = LinkVlan::new("vlan", self.index("one").await?, 1).build();
         let vlan = self.0.link().add(vlan).execute().await;
         Ok(Drivers { bonds: bond.is_ok(), vlans: vlan.is_ok() })
     }
 
-    /// Destinations of all routes except default ones.
+    /// Returns the destinations of all routes except default routes.
     pub(crate) async fn destinations(&self) -> Result<Vec<IpNet>> {
         let routes = self.routes().await?;
         Ok(routes.iter().filter(|r| r.header.destination_prefix_length > 0).filter_map(destination).collect())
     }
 
-    /// Names of the interfaces that default routes lead to; true for IPv6.
+    /// Returns the output interface of each default route, paired with `true` if the route is IPv6.
     pub(crate) async fn default_interfaces(&self) -> Result<Vec<(String, bool)>> {
         let names = self.list().await?;
         let mut found: Vec<(String, bool)> = self
             .routes()
             .await?
             .iter()
-            // The kernel's unreachable default for IPv6 has no interface but the loopback.
+            // Skip the kernel's unreachable IPv6 default route, which points at the loopback interface.
             .filter(|r| r.header.destination_prefix_length == 0 && r.header.kind == RouteType::Unicast)
             .filter_map(|r| {
                 let index = r.attributes.iter().find_map(|a| match a {
@@ -433,7 +437,7 @@ impl Links {
         Ok(found)
     }
 
-    /// The least MTU that a default route has of its own. Cilium sets it there, and not on the interface.
+    /// Returns the lowest MTU set on a default route. Cilium sets the MTU there instead of on the interface.
     pub(crate) async fn default_route_mtu(&self) -> Result<Option<u32>> {
         let routes = self.routes().await?;
         let defaults = routes.iter().filter(|r| r.header.destination_prefix_length == 0);
@@ -460,20 +464,20 @@ impl Links {
         Ok(all)
     }
 
-    /// Adds a default route by a gateway, unless there is one.
+    /// Adds a default route via `gateway` unless one exists.
     pub(crate) async fn default_route(&self, gateway: IpAddr) -> Result<()> {
         let message = match gateway {
             IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(ip).build(),
             IpAddr::V6(ip) => RouteMessageBuilder::<Ipv6Addr>::new().gateway(ip).build(),
         };
         match self.0.route().add(message).execute().await {
-            Err(e) if !is(&e, rustix::io::Errno::EXIST) => Err(failed("add default route by", gateway)(e)),
+            Err(e) if !is(&e, rustix::io::Errno::EXIST) => Err(failed("add default route via", gateway)(e)),
             _ => Ok(()),
         }
     }
 }
 
-/// A neighbour's address and hardware address.
+/// Extracts a neighbour entry's IP and MAC addresses.
 fn neighbour_of(message: &NeighbourMessage) -> Option<(IpAddr, Vec<u8>)> {
     let (mut address, mut mac) = (None, None);
     for attribute in &message.attributes {

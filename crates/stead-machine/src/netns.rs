@@ -1,6 +1,6 @@
-//! Named network namespaces, compatible with `ip netns`, entered by single threads.
+//! Creates, removes and enters named network namespaces, compatibly with `ip netns`.
 //!
-//! Owns their making, removal and entering. Does not own what is in them.
+//! Namespaces are entered by single threads. Their contents are managed elsewhere.
 
 pub use rustix::net::AddressFamily;
 
@@ -20,19 +20,19 @@ use std::{
 };
 use stead_os::route::Routes;
 
-/// Where `ip netns` looks.
+/// The directory in which `ip netns` keeps named namespaces.
 const DIR: &str = "/run/netns";
-/// Where the lock on it is.
+/// The directory of the lock that guards `DIR`.
 const LOCK_DIR: &str = "/run/stead";
-/// `f_type` of the filesystem namespaces are files of (linux/magic.h).
+/// The `f_type` of the namespace filesystem (linux/magic.h).
 const NSFS_MAGIC: i64 = 0x6e73_6673;
 
-/// The file a named namespace is mounted on.
+/// Returns the path on which a named namespace is mounted.
 pub fn path(netns: &str) -> PathBuf {
     Path::new(DIR).join(netns)
 }
 
-/// Opens a named namespace; `NotFound` when there is none of that name.
+/// Opens a named namespace. Fails with `NotFound` if it does not exist.
 pub fn open(netns: &str) -> io::Result<OwnedFd> {
     let fd = rustix::fs::open(path(netns), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
     if rustix::fs::fstatfs(&fd)?.f_type as i64 != NSFS_MAGIC {
@@ -41,7 +41,7 @@ pub fn open(netns: &str) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Makes a named namespace unless it is there already; true when it was made.
+/// Creates a named namespace. Returns `false` if it already exists.
 pub fn create(netns: &str) -> io::Result<bool> {
     fs::create_dir_all(DIR)?;
     let _lock = lock()?;
@@ -58,7 +58,7 @@ pub fn create(netns: &str) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Removes the name; the namespace goes with its last user. Idempotent.
+/// Removes a namespace's name. The kernel destroys the namespace when its last user exits. Idempotent.
 pub fn remove(netns: &str) -> io::Result<()> {
     if !Path::new(DIR).exists() {
         return Ok(());
@@ -72,21 +72,22 @@ pub fn remove(netns: &str) -> io::Result<()> {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
-    // After the last name, undo `share`. Refused while there are names.
+    // Undo `share` once the last name is gone. The unmount fails if other names remain.
     if fs::read_dir(DIR)?.next().is_none() {
         let _ = rustix::mount::unmount(DIR, UnmountFlags::NOFOLLOW);
     }
     Ok(())
 }
 
-/// Names are added and removed by one process at a time. The lock is not within `DIR`: it would keep that mount busy.
+/// Takes the lock that serialises adding and removing names. It lives outside `DIR`, where it would keep the mount
+/// busy.
 fn lock() -> io::Result<Lock> {
     fs::create_dir_all(LOCK_DIR)?;
     Lock::wait(&Path::new(LOCK_DIR).join("netns.lock"))
 }
 
-/// Makes the directory a shared mount, as `ip netns add` does. Otherwise the next `ip netns add` would mount one on top
-/// and hide our names.
+/// Makes the directory a shared mount, as `ip netns add` does. Otherwise the next `ip netns add` would mount over it
+/// and hide Stead's namespaces.
 fn share() -> io::Result<()> {
     let shared = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
     match rustix::mount::mount_change(DIR, shared) {
@@ -98,8 +99,8 @@ fn share() -> io::Result<()> {
     }
 }
 
-/// Makes TCP sockets, not connected and not blocking, in the named namespace, and opens its routing table. They stay in it, and may
-/// be used anywhere.
+/// Creates unconnected, non-blocking TCP sockets in a named namespace and opens its routing table. They stay bound to
+/// that namespace and can be used from any thread.
 pub fn sockets(netns: &str, family: AddressFamily, count: usize) -> io::Result<(Vec<TcpStream>, Routes)> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     inside(open(netns)?.as_fd(), || {
@@ -108,17 +109,17 @@ pub fn sockets(netns: &str, family: AddressFamily, count: usize) -> io::Result<(
     })
 }
 
-/// Moves the calling thread (only) into the named namespace, for good.
+/// Permanently moves the calling thread, but not its process, into a named namespace.
 pub fn enter_thread(netns: &str) -> io::Result<()> {
     enter(open(netns)?.as_fd())
 }
 
-/// Moves the calling thread (only) into an open network namespace.
+/// Moves the calling thread, but not its process, into an open network namespace.
 pub(crate) fn enter(netns: BorrowedFd<'_>) -> io::Result<()> {
     Ok(move_into_link_name_space(netns, Some(LinkNameSpaceType::Network))?)
 }
 
-/// Runs `work` on a thread of its own inside the namespace.
+/// Runs `work` on a dedicated thread inside the namespace.
 pub(crate) fn inside<T: Send>(
     netns: BorrowedFd<'_>,
     work: impl FnOnce() -> io::Result<T> + Send,
@@ -129,7 +130,7 @@ pub(crate) fn inside<T: Send>(
     })
 }
 
-/// Runs `work` on a thread that ends with it, so that a change of the thread's namespaces affects nothing else.
+/// Runs `work` on a short-lived thread, so that namespace changes affect no other code.
 pub(crate) fn on_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         std::thread::Builder::new()

@@ -1,4 +1,4 @@
-//! Connections that are carried on to another address, where neither the kernel's rules nor passt do.
+//! A TCP proxy for connections that neither NAT rules nor passt can forward.
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
 use std::{
@@ -13,20 +13,21 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// How many connections may wait to be taken.
 const WAITING: i32 = 128;
-/// Pause after a connection that could not be taken: there are too many.
+/// The delay after a failed accept, for example when descriptors run out.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Connections at one time; more wait. With two files each, they leave half of the usual 1024 to the rest of the process.
+/// The limit on concurrent connections; further clients wait. At two descriptors each, this leaves half of the usual
+/// 1024 free.
 const CONNECTIONS: usize = 256;
-/// How long a client may go on sending when the other end is gone.
+/// How long a client may keep sending after the server has gone.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// Carries connections to a port of this network namespace to `there`. With `only_v6`, another has the port's IPv4. Never ends.
+/// Proxies connections on `port` in this network namespace to `target`. Runs forever. With `only_v6`, the IPv4 port is
+/// left to another process.
 ///
 /// # Errors
-/// The port is in use, or there is no IPv6.
+/// Fails if the port is in use, or if `only_v6` is set and the kernel has no IPv6.
 pub async fn relay(port: u16, only_v6: bool, there: SocketAddr) -> io::Result<()> {
     let listener = TcpListener::from_std(open(port, only_v6)?)?;
     let mut carried = JoinSet::new();
@@ -41,8 +42,10 @@ pub async fn relay(port: u16, only_v6: bool, there: SocketAddr) -> io::Result<()
     }
 }
 
-/// Carries a connection. It ends in order, also if the other end is reset: that would end `kubectl port-forward` with all its other
-/// connections (kubernetes/kubernetes#111825), and engines reset a connection that they close before the client's last words.
+/// Proxies one connection and always closes the client's side cleanly, even if the server resets.
+///
+/// Engines reset a connection that they close with unread data, and passing that on would end all connections of a
+/// `kubectl port-forward` (kubernetes/kubernetes#111825).
 async fn carry(mut here: TcpStream, there: SocketAddr) -> io::Result<()> {
     here.set_nodelay(true)?;
     let carried = async {
@@ -57,10 +60,11 @@ async fn carry(mut here: TcpStream, there: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Listens on all addresses without blocking: of IPv6 with `only_v6`, else of every family that the kernel has.
+/// Opens a non-blocking listener on all addresses: IPv6 only with `only_v6`, otherwise every family that the kernel
+/// supports.
 ///
 /// # Errors
-/// The port is in use, or `only_v6` finds no IPv6.
+/// Fails if the port is in use, or if `only_v6` is set and the kernel has no IPv6.
 pub fn open(port: u16, only_v6: bool) -> io::Result<std::net::TcpListener> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = match socket_with(AddressFamily::INET6, SocketType::STREAM, flags, None) {
@@ -115,7 +119,7 @@ mod tests {
             let mut connection = loop {
                 match TcpStream::connect((address, there.port())).await {
                     Ok(connection) => break connection,
-                    // It is about to listen.
+                    // The proxy is not listening yet.
                     Err(_) => sleep(Duration::from_millis(5)).await,
                 }
             };

@@ -1,7 +1,8 @@
-//! A user's session: a user namespace and a mount namespace in which an ordinary user is root, and may make networks.
+//! Rootless sessions: a user and mount namespace in which an unprivileged user is root and can create networks.
 //!
-//! One process holds both ([`hold`]) while anybody is in them; a command joins at its beginning ([`join`]). Only what is named in
-//! `/run/netns` and `/run/stead` is private. The host's own network, files and processes stay what they are.
+//! A holder process ([`hold`]) keeps the namespaces alive while any process uses them, and each command joins them at
+//! startup ([`join`]). Only `/run/netns` and `/run/stead` are private. The host's network, files and processes are
+//! unaffected.
 
 use crate::{
     files::{self, Durability, Lock},
@@ -25,29 +26,29 @@ use std::{
 };
 use stead_model::format::{Format, Stored};
 
-/// Exists only in a session.
+/// A marker file that exists only inside a session.
 const MARK: &str = "/run/stead/session";
-/// What is private in `/run`.
+/// The subdirectories of `/run` that are private to a session.
 const PRIVATE: [&str; 2] = ["netns", "stead"];
-/// Making the namespaces takes milliseconds; the rest is for an overloaded host.
+/// Creating the namespaces normally takes milliseconds. The margin is for overloaded hosts.
 const START_PATIENCE: Duration = Duration::from_secs(10);
-/// Pause between two looks at a session that is being made.
+/// The interval for polling a session that is starting.
 const GLANCE: Duration = Duration::from_millis(2);
-/// How often its holder looks whether anybody is in it.
+/// The interval at which the holder checks whether the session is still in use.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// Whether this process is in a session.
+/// Returns whether this process is inside a rootless session.
 pub fn is_inside() -> bool {
     Path::new(MARK).exists()
 }
 
-/// Joins the session that is kept in `dir`, which `exe` makes if there is none. For a process that has no other thread yet.
+/// Joins the session stored in `dir`, starting it with `exe` if necessary. The process must still be single-threaded.
 ///
 /// # Errors
-/// The kernel gives ordinary users no namespaces, or the directory cannot be used.
+/// Fails if the kernel does not allow unprivileged user namespaces or the directory is unusable.
 pub fn join(exe: &Path, dir: &Path) -> io::Result<()> {
     files::private_dir(dir)?;
-    // Its holder does not end meanwhile.
+    // This lock keeps the holder from exiting while we join.
     let _joining = Lock::wait(&dir.join("joining"))?;
     if !files::is_supervised(dir) {
         start(exe, dir)?;
@@ -57,11 +58,11 @@ pub fn join(exe: &Path, dir: &Path) -> io::Result<()> {
     let holder = Pid::from_raw(holder).ok_or(io::ErrorKind::NotFound)?;
     let holder = pidfd_open(holder, PidfdFlags::empty())?;
     move_into_thread_name_spaces(holder.as_fd(), ThreadNameSpaceType::USER | ThreadNameSpaceType::MOUNT)?;
-    // The kernel leads to the root of the mount namespace.
+    // Entering a mount namespace resets the working directory to its root.
     std::env::set_current_dir(here)
 }
 
-/// Starts the holder, and waits until the session is made.
+/// Starts the holder and waits until the session is ready.
 fn start(exe: &Path, dir: &Path) -> io::Result<()> {
     let _ = fs::remove_file(state_file(dir));
     let log = dir.join("session.log");
@@ -81,7 +82,8 @@ fn start(exe: &Path, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The holder of a session, once that is made: a command may have been killed while it waited for that.
+/// Waits until the session is ready and returns the holder's PID. The command that started the holder may have been
+/// killed before then.
 fn made(dir: &Path) -> io::Result<i32> {
     let deadline = Instant::now() + START_PATIENCE;
     loop {
@@ -93,7 +95,7 @@ fn made(dir: &Path) -> io::Result<i32> {
     }
 }
 
-/// Written by the holder when the session is made.
+/// Written by the holder once the session is ready.
 #[derive(Serialize, Deserialize)]
 struct State {
     supervisor_pid: i32,
@@ -107,10 +109,8 @@ fn state_file(dir: &Path) -> PathBuf {
     dir.join("state.json")
 }
 
-/// Body of `stead session DIR`: makes the session and holds it until nobody else is in it. For a process that has no other thread.
-///
-/// # Errors
-/// The kernel refuses a step, or another process holds the session.
+/// Implements `stead session DIR`: creates the session and holds it until no other process is in it. The process must
+/// be single-threaded.
 pub fn hold(dir: &Path) -> io::Result<()> {
     let _ = setsid();
     std::env::set_current_dir("/")?;
@@ -120,7 +120,8 @@ pub fn hold(dir: &Path) -> io::Result<()> {
     let _ = fs::remove_file(state_file(dir));
     let (user, group) = (geteuid().as_raw(), getegid().as_raw());
     sys::unshare_thread(UnshareFlags::NEWUSER | UnshareFlags::NEWNS)?;
-    // Without it, leaving a group could open what is closed to the group (user_namespaces(7)).
+    // Required before writing gid_map, because dropping a group could grant access that the group is denied
+    // (user_namespaces(7)).
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("0 {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("0 {group} 1"))?;
@@ -138,7 +139,7 @@ pub fn hold(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Puts a `/run` over the host's that has all of it but [`PRIVATE`], which are empty.
+/// Mounts a new `/run` that mirrors the host's, except that the [`PRIVATE`] directories are empty.
 fn own_run(staging: &Path) -> io::Result<()> {
     files::private_dir(staging)?;
     mount("stead", staging, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, c"mode=755")?;
@@ -148,7 +149,7 @@ fn own_run(staging: &Path) -> io::Result<()> {
             continue;
         }
         let kind = entry.file_type()?;
-        // What cannot be shown is not needed: everything there belongs to others.
+        // Ignore entries that cannot be mirrored. They belong to other users and are not needed.
         let _ = if kind.is_symlink() {
             rustix::fs::symlinkat(fs::read_link(&from)?, CWD, &to)
         } else {
@@ -164,7 +165,7 @@ fn own_run(staging: &Path) -> io::Result<()> {
     Ok(mount_bind_recursive(staging, "/run")?)
 }
 
-/// Whether no other process is in this one's user namespace.
+/// Returns whether this is the only process in its user namespace.
 fn is_alone() -> bool {
     let namespace = |process: &Path| fs::read_link(process.join("ns/user"));
     let Ok(own) = namespace(Path::new("/proc/self")) else { return false };

@@ -1,57 +1,53 @@
-//! What a machine is made of, as a value: everything its supervisor needs, with nothing left to choose.
+//! The stored spec and state of a cluster's machine. The spec is fully resolved, so the supervisor makes no choices.
 
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use stead_model::format::{Format, Stored};
 use stead_model::{Bytes, ClusterName, MacAddress, NodeName, RemoteName, cluster::Backend};
 
-/// One machine. Written as `<dir>/machine.json`; every path is absolute.
+/// A machine in a cluster. Stored as `<dir>/machine.json`. All paths are absolute.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MachineSpec {
-    /// Cluster it belongs to.
     pub cluster: ClusterName,
-    /// Its name.
     pub name: NodeName,
-    /// How it is started.
     pub backend: Backend,
-    /// What runs its instructions; `None` when it shares the host's kernel. An older version wrote none.
+    /// `None` if the machine shares the host's kernel. Specs from older versions also lack it.
     pub accelerator: Option<Accelerator>,
-    /// The machine's own directory, 0700: `machine.json`, `lock`, `state.json`, `console.log`, `supervisor.log`,
-    /// `qmp.sock`.
+    /// The machine's directory (mode 0700). It holds `machine.json`, `lock`, `state.json`, `console.log`,
+    /// `supervisor.log` and `qmp.sock`.
     pub dir: PathBuf,
-    /// CPUs: virtual ones, or a quota of CPU time.
+    /// The number of vCPUs, or the CPU quota of a container.
     pub cpus: Option<u32>,
-    /// Memory: its RAM, or the limit of its cgroup.
+    /// The RAM size, or the memory limit of a container.
     pub memory: Option<Bytes>,
-    /// Uncompressed kernel, for backends that need one.
+    /// The uncompressed kernel, for VM backends.
     pub vmlinux: Option<PathBuf>,
-    /// Initrd, beside the kernel.
+    /// The initrd, for VM backends.
     pub initrd: Option<PathBuf>,
-    /// Static `stead-node`, for machines without an initrd of their own.
+    /// The static `stead-node` binary, for machines that boot without an initrd.
     pub stead_node: PathBuf,
-    /// Root layers (squashfs files), lowest first, boot overlays last.
+    /// The root layers (squashfs files), lowest first and boot overlays last.
     pub layers: Vec<PathBuf>,
-    /// Where layers are mounted on the host, once for all machines of the cluster: `<cluster dir>/layers`. For machines
-    /// on the host's kernel.
+    /// The directory in which namespace machines mount their layers, shared by the cluster: `<cluster dir>/layers`.
     pub layers_dir: PathBuf,
-    /// Directory with `node.json` (0600); a VM gets it as a drive.
+    /// The directory that holds `node.json` (mode 0600). VMs receive it as a drive.
     pub spec_dir: PathBuf,
-    /// Disks. The files are made sparse by the supervisor when missing, and never truncated or formatted.
+    /// The supervisor creates missing disks as sparse files, and never truncates or formats them.
     pub disks: Vec<MachineDisk>,
-    /// Interfaces, in order.
+    /// The NICs, in order.
     pub nics: Vec<MachineNic>,
-    /// Name of the cluster's network namespace (see [`crate::network::HostNetworkSpec::netns`]).
+    /// The name of the cluster's network namespace (see [`crate::network::HostNetworkSpec::netns`]).
     pub netns: String,
-    /// Seconds a clean shutdown may take before the machine is killed.
+    /// How long a graceful shutdown may take before the machine is killed, in seconds.
     pub stop_timeout_s: u32,
-    /// Where the templates are kept that it goes on from, instead of starting its kernel.
+    /// The boot snapshot directory. If set, the machine is restored from a snapshot instead of booting its kernel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub templates: Option<PathBuf>,
-    /// Arguments of its kernel, besides the usual ones.
+    /// Additional kernel command-line arguments.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kernel_arguments: Vec<String>,
-    /// Where it runs, unless on this host.
+    /// The remote that runs the machine, or `None` for this host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hosting: Option<Hosting>,
 }
@@ -60,103 +56,97 @@ impl Stored for MachineSpec {
     const FORMAT: Format = Format::implicit("machine spec");
 }
 
-/// The cluster of Incus or LXD that a machine runs on.
+/// The Incus or LXD remote on which a machine runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Hosting {
-    /// Its name on this host.
+    /// The remote's name on this host.
     pub remote: RemoteName,
-    /// The directory of all that this host keeps of such clusters, with its keys for them.
+    /// The directory in which this host stores its remotes and their client keys.
     pub fleet: PathBuf,
-    /// Directory of the machine's network on this host, whose bridges are made there, too.
+    /// The directory of the cluster's host network. Its bridges are also created on the remote.
     pub network: PathBuf,
-    /// Marks what the machine's cluster has there. No other cluster has the same, whatever its name.
+    /// A unique ID that labels the cluster's objects on the remote, even if another cluster has the same name.
     pub owner: String,
-    /// Machines with the same word here are spread over members and failure domains.
+    /// The placement group. Machines in one group are spread across members and failure domains.
     pub group: String,
-    /// Whether its root is root on its member.
+    /// Whether the container is privileged, so that its root is root on the member.
     pub privileged: bool,
 }
 
 impl Hosting {
-    /// Checks that the remote is known. It is not asked.
-    ///
-    /// # Errors
-    /// It is not, or its file cannot be read.
+    /// Checks that the remote is configured on this host, without contacting it.
     pub fn check(&self) -> Result<(), stead_fleet::remote::RemoteError> {
         stead_fleet::remote::Remotes::of_fleet(&self.fleet).get(&self.remote).map(drop)
     }
 }
 
-/// How the instructions of a machine with a kernel of its own are run.
+/// How a VM's instructions are executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Accelerator {
-    /// By the processor.
+    /// Hardware virtualisation.
     Kvm,
-    /// By emulation (QEMU's tiny code generator).
+    /// Emulation by QEMU's Tiny Code Generator.
     Tcg,
 }
 
-/// A disk of a machine: a raw file.
+/// A machine's disk, backed by a raw file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MachineDisk {
-    /// Serial the node sees.
+    /// The serial number that the node sees.
     pub serial: String,
-    /// Raw file.
     pub path: PathBuf,
-    /// Size it is made with.
+    /// The size used when the file is created.
     pub size: Bytes,
 }
 
-/// An interface of a machine.
+/// A machine's network interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MachineNic {
-    /// Name in the node: `eth0`, …
+    /// The interface name inside the node, such as `eth0`.
     pub name: String,
-    /// Bridge in the cluster's network namespace.
+    /// The bridge in the cluster's network namespace.
     pub bridge: String,
-    /// Hardware address.
     pub mac: MacAddress,
-    /// MTU.
     pub mtu: u16,
 }
 
-/// How far a machine's life is.
+/// The lifecycle phase of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MachinePhase {
-    /// Being prepared, or booted again.
+    /// The machine is being prepared or rebooted.
     Starting,
-    /// Its process runs.
+    /// The machine's process is running.
     Running,
-    /// It ends, or has ended and is being cleared away: nobody may build on it any more.
+    /// The machine is shutting down or being cleaned up, and must not be relied on.
     Stopping,
-    /// It has ended as it should.
+    /// The machine exited normally.
     Stopped,
-    /// It could not be started, crashed, or could not be cleared away.
+    /// The machine failed to start, crashed, or could not be cleaned up.
     Failed,
 }
 
-/// What the supervisor says of its machine in `<dir>/state.json`. Believe it only while the lock is held.
+/// The state that a machine's supervisor writes to `<dir>/state.json`. It is current only while the supervisor holds
+/// the lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineState {
-    /// The supervisor's process id (SIGTERM: clean stop; SIGQUIT: kill at once).
+    /// The supervisor's PID. SIGTERM stops the machine gracefully, and SIGQUIT kills it.
     pub supervisor_pid: i32,
-    /// Process id of the guest (the node's init, or QEMU), once started.
+    /// The PID of the guest (the node's init or the VMM), once it has started.
     pub machine_pid: Option<i32>,
-    /// How often it was booted by this supervisor.
+    /// The number of times this supervisor has booted the machine.
     pub boots: u32,
-    /// How far its life is.
     pub phase: MachinePhase,
-    /// Why it failed, or did not stop cleanly.
+    /// The error, if the machine failed or did not stop gracefully.
     pub error: Option<String>,
-    /// The kernel's id of the boot of this host in which that was. An older version wrote none.
+    /// The host's boot ID when this state was written. Older versions did not record it.
     #[serde(default)]
     pub host_boot: Option<String>,
-    /// Why it does not run, although it has not ended.
+    /// Set while the machine is temporarily unavailable but has not exited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub absence: Option<Absence>,
 }
@@ -165,12 +155,12 @@ impl Stored for MachineState {
     const FORMAT: Format = Format::new("machine state");
 }
 
-/// A machine on a remote does not run, and may again without this host's doing.
+/// A remote machine that is not running now, but may come back without action from this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Absence {
-    /// A sentence about its instance.
+    /// A message that describes the instance's state.
     pub why: String,
-    /// Nothing keeps it from running: somebody has stopped it, or it reboots.
+    /// Whether the instance is simply stopped or rebooting, as opposed to being unreachable.
     pub is_off: bool,
 }
 
@@ -178,7 +168,7 @@ pub struct Absence {
 pub(crate) mod tests {
     use super::*;
 
-    /// An emulated machine with two layers, a disk and an interface.
+    /// Returns an emulated machine with two layers, a disk and a NIC.
     pub(crate) fn spec() -> MachineSpec {
         MachineSpec {
             cluster: "demo".parse().unwrap(),

@@ -1,4 +1,4 @@
-//! The drive a VM finds its spec on: a plain tar.
+//! Builds the drive from which a VM reads its node spec. The drive is a plain tar archive.
 
 use std::{
     fs::{self, File},
@@ -7,10 +7,10 @@ use std::{
 };
 use stead_model::node::VmBoot;
 
-/// A block device has whole sectors, bytes.
+/// The sector size in bytes. A block device's size must be a multiple of it.
 const SECTOR: usize = 512;
 
-/// A tar of the regular files in `spec_dir`, readable by root only, and `boot`. The same input gives the same bytes.
+/// Returns a reproducible tar archive of `boot` and the regular files in `spec_dir`. Only root can read the entries.
 pub(crate) fn tar(spec_dir: &Path, boot: &VmBoot) -> io::Result<Vec<u8>> {
     let mut tar = tar::Builder::new(Vec::new());
     let mut files: Vec<_> = fs::read_dir(spec_dir)?

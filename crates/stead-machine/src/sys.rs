@@ -1,6 +1,7 @@
-//! The few kernel calls that no safe interface offers: every `unsafe` of this crate is here.
+//! System calls that have no safe wrapper: child setup between fork and exec, unsharing single threads, and tap and KVM
+//! ioctls.
 //!
-//! Owns what a child does between fork and exec, unsharing of single threads, and the ioctl of taps.
+//! All `unsafe` code in this crate is in this module.
 #![allow(unsafe_code)]
 
 use rustix::{
@@ -29,59 +30,60 @@ use tokio::io::unix::AsyncFd;
 /// Moves the calling thread, and the children it forks later, into new namespaces.
 pub(crate) fn unshare_thread(flags: UnshareFlags) -> io::Result<()> {
     debug_assert!(!flags.contains(UnshareFlags::FILES));
-    // SAFETY: unsharing is unsound only with CLONE_FILES, when threads stop sharing descriptors; no caller asks for it.
+    // SAFETY: unsharing is unsound only with CLONE_FILES, which stops threads from sharing descriptors. No caller
+    // passes it.
     Ok(unsafe { unshare_unsafe(flags) }?)
 }
 
-/// What a child does to itself between fork and exec.
+/// The setup that a child performs between fork and exec.
 #[derive(Debug, Default)]
 pub(crate) struct ChildSetup {
-    /// Be killed when the thread that started it ends.
+    /// Get SIGKILL when the thread that spawned the child exits.
     pub die_with_parent: bool,
-    /// Lead a session of its own.
+    /// Start a new session.
     pub new_session: bool,
-    /// Take no signal that asks it to end.
+    /// Block the signals that request termination.
     pub deaf: bool,
-    /// Cgroups it moves into.
+    /// The cgroups to join.
     pub cgroups: Entrance,
-    /// Namespaces it makes for itself, after it is in its cgroups.
+    /// The namespaces to create, after joining the cgroups.
     pub unshare: Option<UnshareFlags>,
-    /// Descriptors it passes on to the program.
+    /// The descriptors that the program inherits.
     pub keep: Vec<OwnedFd>,
 }
 
-/// Has the child of `command` do what `setup` says.
+/// Registers `setup` to run in the child of `command`.
 pub(crate) fn prepare(command: &mut Command, setup: ChildSetup) -> io::Result<()> {
     let parent = if setup.die_with_parent { Some(pidfd_open(getpid(), PidfdFlags::empty())?) } else { None };
     let act = move || setup_child(&setup, parent.as_ref());
-    // SAFETY: between fork and exec only async-signal-safe things may happen. `setup_child` makes nothing but direct
-    // system calls on values prepared before the fork: it allocates nothing, takes no lock and touches no libc state.
+    // SAFETY: only async-signal-safe code may run between fork and exec. `setup_child` makes direct system calls on
+    // values prepared before the fork. It does not allocate, take locks or touch libc state.
     unsafe { command.pre_exec(act) };
     Ok(())
 }
 
 fn setup_child(setup: &ChildSetup, parent: Option<&OwnedFd>) -> io::Result<()> {
     if let Some(parent) = parent {
-        tell(set_parent_process_death_signal(Some(Signal::KILL)), b"cannot tie itself to its supervisor\n")?;
-        // The supervisor may have died before the line above: then no signal will come.
+        tell(set_parent_process_death_signal(Some(Signal::KILL)), b"cannot set the parent-death signal\n")?;
+        // No signal arrives if the supervisor died before the call above.
         let mut fds = [PollFd::new(parent, PollFlags::IN)];
         if poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))? > 0 {
             return Err(Errno::SRCH.into());
         }
     }
     if setup.new_session {
-        tell(rustix::process::setsid().map(drop), b"cannot lead a session\n")?;
+        tell(rustix::process::setsid().map(drop), b"cannot start a new session\n")?;
     }
     if setup.deaf {
         stead_os::origin::block_ends();
     }
-    tell(setup.cgroups.enter(), b"cannot enter its cgroups\n")?;
+    tell(setup.cgroups.enter(), b"cannot join the cgroups\n")?;
     if let Some(flags) = setup.unshare {
-        // SAFETY: as in `unshare_thread`; this process has a single thread.
-        tell(unsafe { unshare_unsafe(flags) }, b"cannot make its namespaces\n")?;
+        // SAFETY: see `unshare_thread`. This process has a single thread.
+        tell(unsafe { unshare_unsafe(flags) }, b"cannot create the namespaces\n")?;
         if flags.contains(UnshareFlags::NEWNS) {
             let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
-            tell(rustix::mount::mount_change(c"/", private), b"cannot make its mounts private\n")?;
+            tell(rustix::mount::mount_change(c"/", private), b"cannot make the mounts private\n")?;
         }
     }
     for fd in &setup.keep {
@@ -90,7 +92,8 @@ fn setup_child(setup: &ChildSetup, parent: Option<&OwnedFd>) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes to the child's standard error which step failed: the error number alone does not show it.
+/// On failure, writes `failed` to the child's standard error, because the error number alone does not identify the
+/// step.
 fn tell(result: Result<(), Errno>, failed: &[u8]) -> io::Result<()> {
     result.map_err(|e| {
         // SAFETY: descriptor 2 of a child is its standard error; borrowed for one call.
@@ -99,14 +102,15 @@ fn tell(result: Result<(), Errno>, failed: &[u8]) -> io::Result<()> {
     })
 }
 
-/// Keeps the descriptors that this process inherited from its children; those that it opens itself are kept from them anyway.
+/// Marks all inherited descriptors close-on-exec, so that they do not leak into children. Descriptors that this process
+/// opens already are.
 pub(crate) fn keep_inherited_descriptors() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten();
         let open = entries.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<RawFd>().ok());
         for raw in open.filter(|fd| *fd > 2) {
-            // SAFETY: borrowed for one call; a number that is not open any more just fails.
+            // SAFETY: the descriptor is borrowed for one call, which simply fails if it has been closed.
             let fd = unsafe { BorrowedFd::borrow_raw(raw) };
             let _ = rustix::io::fcntl_setfd(fd, rustix::io::FdFlags::CLOEXEC);
         }
@@ -128,27 +132,27 @@ struct TapRequest {
 }
 const _: () = assert!(size_of::<TapRequest>() == 40);
 
-/// Waits for a descriptor that is no socket, on the current runtime.
+/// Registers a descriptor that is not a socket with the current runtime.
 pub(crate) fn watch(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
-    // SAFETY: a `File` keeps its descriptor, and closes it only when it is dropped.
+    // SAFETY: a `File` owns its descriptor and closes it only on drop.
     Ok(unsafe { AsyncFd::register(File::from(fd)) }?)
 }
 
-/// Lets a tap outlive its descriptors.
+/// Makes a tap persistent, so that it outlives its descriptors.
 pub(crate) fn keep_tap(tap: &OwnedFd) -> io::Result<()> {
     // SAFETY: TUNSETPERSIST takes a number, not a pointer.
     Ok(unsafe { ioctl(tap.as_fd(), IntegerSetter::<TUNSETPERSIST>::new_usize(1)) }?)
 }
 
-/// What this host's KVM answers to a question for one of its capabilities (linux/kvm.h); 0 for one that it lacks.
+/// Queries a KVM capability (linux/kvm.h). Returns 0 if it is unsupported.
 pub(crate) fn kvm_capability(kvm: &File, capability: usize) -> io::Result<i32> {
-    // SAFETY: KVM_CHECK_EXTENSION takes a number, and answers with one.
+    // SAFETY: KVM_CHECK_EXTENSION takes and returns an integer.
     Ok(unsafe { ioctl(kvm.as_fd(), KvmCapability(capability)) }?)
 }
 
 struct KvmCapability(usize);
 
-// SAFETY: as the kernel defines KVM_CHECK_EXTENSION: its argument is a number, its answer is what ioctl(2) returns.
+// SAFETY: KVM_CHECK_EXTENSION takes an integer argument and returns its result as the value of ioctl(2).
 unsafe impl Ioctl for KvmCapability {
     type Output = i32;
     const IS_MUTATING: bool = false;
@@ -163,13 +167,14 @@ unsafe impl Ioctl for KvmCapability {
     }
 }
 
-/// Makes a tap in the calling thread's network namespace; it is gone once the descriptor is closed. Its frames have a header
-/// (`struct virtio_net_hdr`) that says what the kernel has not done yet.
+/// Creates a tap in the calling thread's network namespace. It is deleted when the descriptor is closed.
+///
+/// Each frame is prefixed with a `struct virtio_net_hdr` that describes pending offloads.
 pub(crate) fn open_tap(name: &str) -> io::Result<OwnedFd> {
     open_tap_with(name, IFF_VNET_HDR)
 }
 
-/// As [`open_tap`], with frames as they are on a wire.
+/// Like [`open_tap`], but with plain Ethernet frames.
 pub(crate) fn open_plain_tap(name: &str) -> io::Result<OwnedFd> {
     open_tap_with(name, 0)
 }

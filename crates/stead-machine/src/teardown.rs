@@ -1,9 +1,9 @@
-//! Every error of a teardown, not just the first.
+//! Collects every error of a teardown instead of stopping at the first.
 
 use std::fmt;
 use stead_os::Chain;
 
-/// What could not be removed; each entry is one error with its causes.
+/// The errors of a teardown, one for each thing that could not be removed.
 #[derive(Debug)]
 pub struct TeardownError(pub Vec<Box<dyn std::error::Error + Send + Sync>>);
 
@@ -20,18 +20,18 @@ impl fmt::Display for TeardownError {
 }
 impl std::error::Error for TeardownError {}
 
-/// Collects errors while work goes on.
+/// Accumulates errors while a teardown continues.
 #[derive(Debug, Default)]
 pub(crate) struct Failures(Vec<Box<dyn std::error::Error + Send + Sync>>);
 
 impl Failures {
-    /// Keeps the error of `result`.
+    /// Records the error in `result`, if any.
     pub(crate) fn note<E: std::error::Error + Send + Sync + 'static>(&mut self, result: Result<(), E>) {
         if let Err(e) = result {
             self.0.push(Box::new(e));
         }
     }
-    /// Takes over what another teardown could not do.
+    /// Adds the errors of a nested teardown.
     pub(crate) fn absorb(&mut self, result: Result<(), TeardownError>) {
         if let Err(e) = result {
             self.0.extend(e.0);

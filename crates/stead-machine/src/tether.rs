@@ -1,6 +1,7 @@
-//! Child processes that die with their supervisor, and may be started inside a network namespace.
+//! Child processes that are killed when their supervisor exits, optionally started inside a network namespace.
 //!
-//! Each has a thread that stays until the child ends: the kernel ties the parent-death signal to that thread.
+//! Each child has a dedicated thread that lives until the child exits, because the kernel ties the parent-death signal
+//! to that thread.
 
 use crate::{
     netns,
@@ -15,7 +16,7 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// A running child.
+/// A running child process.
 #[derive(Debug)]
 pub(crate) struct Tethered {
     pub pid: i32,
@@ -24,7 +25,7 @@ pub(crate) struct Tethered {
 }
 
 impl Tethered {
-    /// Starts `command` (inside `netns`, when given), passing on the descriptors `keep`.
+    /// Starts `command`, inside `netns` if given. The child inherits the descriptors in `keep`.
     pub(crate) async fn start(
         command: Command,
         netns: Option<OwnedFd>,
@@ -33,8 +34,10 @@ impl Tethered {
         Self::start_with(command, netns, ChildSetup { keep, ..Default::default() }).await
     }
 
-    /// As [`Tethered::start`], for what only its supervisor may end: a system that stops, or a service manager, asks every process at
-    /// once, and a machine without its power is not shut down.
+    /// Like [`Self::start`], but the child ignores termination signals, so that only its supervisor can stop it.
+    ///
+    /// A host shutdown or service manager signals all processes at once, which would power off a VM without shutting it
+    /// down.
     pub(crate) async fn start_deaf(
         command: Command,
         netns: Option<OwnedFd>,
@@ -44,7 +47,7 @@ impl Tethered {
     }
 
     async fn start_with(mut command: Command, netns: Option<OwnedFd>, setup: ChildSetup) -> io::Result<Self> {
-        // In a session of its own: what is typed at a terminal is for its supervisor, who ends it cleanly.
+        // Use a new session so that terminal signals reach only the supervisor, which then stops the child gracefully.
         let setup = ChildSetup { die_with_parent: true, new_session: true, ..setup };
         sys::prepare(&mut command, setup)?;
         Self::start_by(move || {
@@ -56,13 +59,13 @@ impl Tethered {
         .await
     }
 
-    /// Calls `spawn` on the child's thread. The command must be set up to die with its parent.
+    /// Calls `spawn` on the child's dedicated thread. The command must be configured to die with its parent.
     pub(crate) async fn start_by<E: From<io::Error> + Send + 'static>(
         spawn: impl FnOnce() -> Result<Child, E> + Send + 'static,
     ) -> Result<Self, E> {
         let (started, is_started) = oneshot::channel();
         let (ended, exit) = oneshot::channel();
-        thread::Builder::new().name("tether".to_owned()).spawn(move || {
+        thread::Builder::new().name("child".to_owned()).spawn(move || {
             match spawn().and_then(|child| Ok(watched(child)?)) {
                 Ok((mut child, pidfd)) => {
                     let _ = started.send(Ok((child.id() as i32, pidfd)));
@@ -72,23 +75,24 @@ impl Tethered {
             }
         })?;
         let (pid, pidfd) =
-            is_started.await.map_err(|_| io::Error::other("the thread that starts it is gone"))??;
+            is_started.await.map_err(|_| io::Error::other("the thread that spawns the process exited unexpectedly"))??;
         Ok(Self { pid, exit, pidfd })
     }
 
-    /// Waits for its end; may be dropped and called again until it has answered.
+    /// Waits for the child to exit. Cancel-safe: it can be called again until it has returned.
     pub(crate) async fn ended(&mut self) -> io::Result<ExitStatus> {
         (&mut self.exit)
             .await
-            .unwrap_or_else(|_| Err(io::Error::other("the thread that waits for it is gone")))
+            .unwrap_or_else(|_| Err(io::Error::other("the thread that waits for the process exited unexpectedly")))
     }
 
-    /// How it ended, or `None` while it runs. Not to be called again after it has answered.
+    /// Returns the exit status, or `None` if the child is still running. Do not call it again after it has returned a
+    /// status.
     pub(crate) fn has_ended(&mut self) -> Option<io::Result<ExitStatus>> {
         self.exit.try_recv().ok()
     }
 
-    /// Sends a signal. Does nothing when the child has ended.
+    /// Sends a signal. Does nothing if the child has exited.
     pub(crate) fn signal(&self, signal: Signal) {
         let _ = pidfd_send_signal(&self.pidfd, signal);
     }

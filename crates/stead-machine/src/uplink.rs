@@ -1,7 +1,8 @@
-//! The network of a machine that stands alone: passt, which carries its connections as this user's own. Needs no root.
+//! Rootless user-mode networking for a standalone machine, using passt, which makes the machine's connections as the
+//! current user.
 //!
-//! The machine has a private address, and gets it by DHCP with a gateway and a resolver. It reaches what this host reaches, but
-//! not what listens on the host's loopback.
+//! The machine gets a private address, a gateway and a resolver by DHCP. It can reach everything that the host can,
+//! except services on the host's loopback interface.
 
 use crate::{MachineError, files, host::Tool, tether::Tethered};
 use rustix::process::Signal;
@@ -22,37 +23,38 @@ use stead_os::{PathContext, PathError, Program, chain, note};
 use stead_switch::frame::announced;
 use tokio::task::JoinHandle;
 
-/// The machine's address, and the length of its network's prefix.
+/// The machine's address and prefix length.
 pub const ADDRESS: (Ipv4Addr, u8) = (Ipv4Addr::new(10, 0, 2, 15), 24);
-/// Its gateway.
+/// The machine's default gateway.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
-/// Its resolver, which is the host's.
+/// The machine's DNS server, which forwards to the host's resolver.
 pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 3);
 
-/// The program.
 pub(crate) const PROGRAM: Tool = Tool { name: "passt", package: Some("passt") };
-/// The date of the oldest passt that is known to keep connections.
+/// The release date of the oldest passt that is known not to drop connections.
 const SOUND: u32 = 20_250_503;
-/// It is ready within milliseconds; the rest is for an overloaded host.
+/// passt is normally ready within milliseconds. The margin is for overloaded hosts.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long the passt of the boot before may take to end.
+/// How long the previous boot's passt may take to release its ports.
 const LAST_BOOTS: Duration = Duration::from_secs(1);
-/// Pause before one that has ended is started again. If it ended with its machine, that is known by then.
+/// The delay before restarting passt. If it exited because its machine did, the restart is cancelled by then.
 const AGAIN: Duration = Duration::from_secs(1);
-/// The socket at which the machine's end listens, in its directory.
+/// The socket in the machine's directory to which passt is connected.
 pub(crate) const SOCKET: &str = "uplink.sock";
-/// Pause between two looks at it.
 const GLANCE: Duration = Duration::from_millis(2);
 
-/// Whether the installed passt keeps published connections. That of Debian 12 (March 2023) ends each after 80 s, in use or not; that of
-/// Debian 13 (May 2025) does not. Those between were not tried.
+/// Returns whether the installed passt keeps connections to published ports open.
+///
+/// The version in Debian 12 (March 2023) closes each connection after 80 s, even if it is active. The version in Debian
+/// 13 (May 2025) does not. Versions in between are untested.
 pub fn keeps_connections() -> bool {
     let said = Program::new(PROGRAM.name).arg("--version").run().map(|said| said.text());
-    // That of Debian 13 tells its version to terminals only.
+    // The passt in Debian 13 prints its version only to a terminal.
     said.is_ok_and(|said| said.is_empty() || dated(&said).is_some_and(|date| date >= SOUND))
 }
 
-/// The date in what passt says of its version, as a number: `passt 0.0~git20250503.587980c-2`, `passt 2025_05_03.587980c`.
+/// Extracts the release date as a number from passt's version, such as `passt 0.0~git20250503.587980c-2` or `passt
+/// 2025_05_03.587980c`.
 fn dated(said: &str) -> Option<u32> {
     let words = said.lines().next()?.split(['~', '.', ' ', '-']);
     words
@@ -60,31 +62,33 @@ fn dated(said: &str) -> Option<u32> {
         .find_map(|word| (word.len() == 8).then(|| word.parse().ok())?)
 }
 
-/// Whether this is what passt says when it may not make the namespaces in which it shuts itself away: where a container's seccomp
-/// profile forbids that to all without CAP_SYS_ADMIN, as those of Docker and containerd do.
+/// Returns whether a passt error means that it could not create its sandbox namespaces. The default seccomp profiles of
+/// Docker and containerd forbid that without CAP_SYS_ADMIN.
 pub(crate) fn is_confined(why: &str) -> bool {
-    // Root without the capability to become somebody else is told the latter.
+    // Root gets the second error if it lacks the capability to change its user.
     why.contains("namespace") || why.starts_with("Can't set GID")
 }
 
-/// Whether this is what passt says on a host without a route.
+/// Returns whether a passt error means that the host has no route.
 pub(crate) fn is_offline(why: &str) -> bool {
     why.contains("interface")
 }
 
-/// A passt that is started again when it ends, until this is dropped.
+/// A passt process that is restarted whenever it exits, until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Uplink(JoinHandle<()>);
 
 impl Uplink {
-    /// Starts it, and waits until its ports are open. Returns a socket at which it has connected, and each one after it will. They take
-    /// the machine's frames, each after its length in four bytes.
+    /// Starts passt and waits until its ports are open.
+    ///
+    /// Returns a listener with a pending connection from passt; each restarted passt connects to it too. The
+    /// connections carry Ethernet frames, each prefixed with a four-byte length.
     pub(crate) async fn start(
         dir: &Path,
         publish: &[PublishWord],
     ) -> Result<(Self, UnixListener), MachineError> {
         let handle = File::open(dir).at("open", dir)?;
-        // The socket's own path may be too long.
+        // Go through /proc, because the full path may be too long for a socket address.
         let socket = |dir: &File| format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd());
         let _ = fs::remove_file(socket(&handle));
         let listener = UnixListener::bind(socket(&handle)).at("listen in", dir)?;
@@ -103,12 +107,12 @@ impl Uplink {
                         Ok(passt) => break passt,
                         Err(_) if has_said => {}
                         Err(e) => {
-                            note(format_args!("passt has ended, and does not start again yet: {}", chain(&e)))
+                            note(format_args!("passt exited and could not be restarted, retrying: {}", chain(&e)))
                         }
                     }
                     has_said = true;
                 };
-                note("passt had ended, and was started again: the machine's open connections are lost");
+                note("passt exited and was restarted; the machine's open connections were lost");
             }
         };
         Ok((Self(tokio::spawn(keep)), listener))
@@ -121,22 +125,23 @@ impl Drop for Uplink {
     }
 }
 
-/// An ARP probe for the machine's address (RFC 5227), after its length. A new passt learns the machine's hardware address from the
-/// answer; until it knows it, nothing reaches the machine.
+/// Returns a length-prefixed ARP probe for the machine's address (RFC 5227).
+///
+/// A restarted passt learns the machine's MAC address from the reply, and cannot deliver anything until then.
 fn who_is_there() -> Vec<u8> {
     let from = [0x02, 0, 0, 0, 0, 1];
-    // ARP; of IPv4 over Ethernet; a request.
+    // An ARP request for IPv4 over Ethernet.
     let kind = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1];
     let frame = [&[0xff; 6][..], &from, &kind, &from, &[0; 4 + 6], &ADDRESS.0.octets()].concat();
     [&announced(&frame)[..], &frame].concat()
 }
 
-/// One run of passt. It ends with its connection, and at the latest when this is dropped.
+/// One passt process. It exits when its connection closes, and is killed on drop.
 #[derive(Debug)]
 struct Passt(Tethered);
 
 impl Passt {
-    /// Starts it with its connection to the machine, and waits until its ports are open.
+    /// Starts passt on the given connection and waits until its ports are open.
     async fn start(dir: &Path, publish: &[PublishWord], theirs: UnixStream) -> Result<Self, MachineError> {
         are_free(publish).await?;
         let (log_path, log) = log(dir)?;
@@ -157,9 +162,9 @@ impl Passt {
         while !passt.is_ready() {
             if passt.0.has_ended().is_some() || Instant::now() > deadline {
                 let said = files::tail(&log_path, 1000);
-                let why = said.lines().rfind(|line| !line.contains("syslog")).unwrap_or("it said nothing");
+                let why = said.lines().rfind(|line| !line.contains("syslog")).unwrap_or("passt printed no error");
                 let hint = match is_offline(why) {
-                    true => "; where this host has no network, `--nic none` starts it without one",
+                    true => "; if this host is offline, start the machine with `--nic none`",
                     false => "",
                 };
                 return Err(MachineError::Uplink(format!("{why}{hint}")));
@@ -169,21 +174,22 @@ impl Passt {
         Ok(passt)
     }
 
-    /// It gives up its system calls when everything is open: in a container it inherits filters, and then adds its own.
+    /// passt installs its seccomp filter once everything is open. Compare filter counts, because in a container it also
+    /// inherits filters.
     fn is_ready(&self) -> bool {
         filters(&self.0.pid.to_string()) > filters("self")
     }
 }
 
-/// How many filters of system calls a process has, as /proc/PID/status tells; 0 for one that has ended.
+/// Returns a process's number of seccomp filters from /proc/PID/status, or 0 if it has exited.
 fn filters(pid: &str) -> u32 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let number = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)?.trim().parse().ok());
-    // The count is told since Linux 5.9; before, only whether there are any.
+    // The count exists since Linux 5.9. Older kernels report only whether seccomp is active.
     number("Seccomp_filters:").or_else(|| number("Seccomp:")).unwrap_or(0)
 }
 
-/// Whether ports can be published: who opens them only says that it cannot.
+/// Checks that the ports to publish are free, because passt and QEMU give no useful error if they are not.
 pub(crate) async fn are_free(publish: &[PublishWord]) -> Result<(), MachineError> {
     for one in publish {
         is_free(one).await.map_err(|source| MachineError::Publish { port: *one, source })?;
@@ -192,7 +198,7 @@ pub(crate) async fn are_free(publish: &[PublishWord]) -> Result<(), MachineError
 }
 
 async fn is_free(port: &PublishWord) -> io::Result<()> {
-    // An IPv6 socket of this library would want the port of IPv4, too.
+    // A test socket on `::` would be dual-stack and also claim the IPv4 port.
     if port.listen.ip() == IpAddr::from(Ipv6Addr::UNSPECIFIED) {
         return Ok(());
     }
@@ -223,10 +229,10 @@ impl Drop for Passt {
     }
 }
 
-/// The program and its arguments. Pure.
+/// Returns passt's command line.
 pub(crate) fn argv(publish: &[PublishWord], socket: i32) -> Vec<String> {
-    // What listens on the host's loopback is for the host. The machine does not get the host's own addresses, which it could then
-    // not reach.
+    // Keep the host's loopback unreachable. Use a private address, because a machine that shared the host's address
+    // could not reach the host.
     let mut words: Vec<String> =
         [PROGRAM.name, "--foreground", "--quiet", "--no-map-gw"].map(str::to_owned).to_vec();
     let (address, prefix) = ADDRESS;

@@ -1,6 +1,6 @@
-//! A virtual machine as a value: what QEMU's arguments and Firecracker's requests are made of.
+//! The description of a virtual machine, from which QEMU's arguments and Firecracker's requests are built.
 //!
-//! Pure. The node of a cluster becomes one ([`crate::backend`]); a machine that stands alone is one from the start.
+//! A standalone machine is described this way from the start, and the backends convert cluster nodes to it.
 
 use crate::{
     Accelerator, MachineError, MachineSpec,
@@ -25,21 +25,19 @@ use stead_model::{
 };
 use stead_os::{PathContext, chain, note};
 
-/// The address of a machine at its [`Link::In`], and the length of its network's prefix: one that no real network has.
+/// The address and prefix length of a machine on its [`Link::Management`] NIC. It is link-local, so no real network
+/// uses it.
 pub const INSIDE: (Ipv4Addr, u8) = (Ipv4Addr::new(169, 254, 250, 15), 24);
 
-/// Memory of a node when none is asked for: incusd, its database and two small instances fit.
+/// The default memory size of a node, enough for incusd, its database and two small instances.
 pub(crate) const MEMORY: Bytes = Bytes::gib(2);
-/// CPUs of a node when none are asked for.
 pub(crate) const CPUS: u32 = 2;
 
-/// A virtual machine that belongs to no cluster, and what runs it. One in the background has it as `<dir>/machine.json`.
+/// A standalone machine and its backend. A background machine stores it as `<dir>/machine.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VmSpec {
-    /// How it is started.
     pub backend: Backend,
-    /// The machine.
     pub vm: Vm,
 }
 
@@ -47,75 +45,76 @@ impl Stored for VmSpec {
     const FORMAT: Format = Format::implicit("machine spec");
 }
 
-/// One virtual machine, with nothing left to choose. Every path is absolute.
+/// A fully resolved virtual machine. All paths are absolute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Vm {
-    /// What errors and the host's list of processes call it.
+    /// The name used in errors and in the host's process list.
     pub name: String,
-    /// What runs its instructions; `None` when it shares the host's kernel.
+    /// `None` if the machine shares the host's kernel.
     pub accelerator: Option<Accelerator>,
-    /// Its own directory, 0700, for sockets and logs.
+    /// The machine's directory (mode 0700), for sockets and logs.
     pub dir: PathBuf,
-    /// Virtual CPUs.
+    /// The number of vCPUs.
     pub cpus: u32,
-    /// RAM; whole mebibytes count.
+    /// The RAM size, rounded down to MiB.
     pub memory: Bytes,
-    /// The kernel, if it has one of its own.
+    /// The kernel to boot, or `None` if the machine shares the host's kernel.
     pub kernel: Option<PathBuf>,
-    /// Its initrd.
     pub initrd: Option<PathBuf>,
-    /// Static `stead-node`, for a machine on the host's kernel.
+    /// The static `stead-node` binary, for a machine that shares the host's kernel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stead_node: Option<PathBuf>,
-    /// What its command line has besides the backend's own. Any process of the guest can read it: no secret goes here.
+    /// Kernel arguments in addition to the backend's own. Any guest process can read them, so they must not contain
+    /// secrets.
     pub arguments: String,
-    /// Its drives, in the order in which the guest finds them.
+    /// The drives, in the order in which the guest enumerates them.
     pub drives: Vec<Drive>,
-    /// What a Stead node in it boots with.
+    /// The boot files, if the machine runs a Stead node.
     #[serde(default)]
     pub node: Option<NodeFiles>,
-    /// Its interfaces, in the order in which the guest finds them.
+    /// The NICs, in the order in which the guest enumerates them.
     pub nics: Vec<Nic>,
-    /// What not every machine has.
     #[serde(default, skip_serializing_if = "Extras::is_none")]
     pub extras: Extras,
-    /// Seconds a clean shutdown may take before it is killed.
+    /// How long a graceful shutdown may take before the machine is killed, in seconds.
     pub stop_timeout_s: u32,
-    /// Where templates are kept. The machine goes on from one, which is made if need be, instead of starting its kernel.
+    /// The boot snapshot directory. If set, the machine is restored from a snapshot, which is created on first use,
+    /// instead of booting its kernel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub templates: Option<PathBuf>,
 }
 
-/// What not every machine has, and not every backend can give. A backend that cannot refuses it.
+/// Optional machine features. A backend rejects any that it does not support.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Extras {
-    /// A file with a JSON object that the guest can read. Its content may be secret, and is nowhere else.
+    /// A file with a JSON object that the guest can read. It may contain secrets, so its content is never copied
+    /// elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata: Option<PathBuf>,
-    /// Its source of random numbers, unless that gives as many as are asked for.
+    /// The random number generator's setting. The default is an unlimited generator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rng: Option<RngWord>,
-    /// Memory that the host takes back for as long as the guest can do without it; whole mebibytes count.
+    /// The memory that the host reclaims for as long as the guest can spare it, rounded down to MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balloon: Option<Bytes>,
-    /// The socket that leads to the guest's vsock ports.
+    /// The host socket that connects to the guest's vsock ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vsock: Option<PathBuf>,
-    /// What its console may print; the rest is lost.
+    /// The rate limit for console output. Excess output is dropped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console_rate: Option<ConsoleRate>,
-    /// Its chipset in QEMU; `pc` if none was chosen.
+    /// The QEMU chipset. The default is `pc`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine_type: Option<MachineType>,
-    /// How many root ports a `q35` machine has. Each takes one device that can come and go.
+    /// The number of PCIe root ports of a `q35` machine. Each holds one hotpluggable device.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub root_ports: Option<u8>,
-    /// Whether it has a graphics card, whose picture can be taken.
+    /// Whether the machine has a display device, which screenshots require.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub screen: bool,
-    /// Whose process runs it, locked into a directory.
+    /// The user that runs the VMM in a chroot jail, if it is jailed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jail: Option<Owner>,
 }
@@ -126,18 +125,16 @@ impl Extras {
     }
 }
 
-/// The owner of a process.
+/// The user and group that a process runs as.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Owner {
-    /// User.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
 }
 
 impl Vm {
-    /// The virtual machine that a node of a cluster is.
+    /// Converts a cluster node's spec to a virtual machine.
     pub(crate) fn of_node(spec: &MachineSpec) -> Result<Self, MachineError> {
         let refuse = |why: &str| MachineError::Spec {
             name: spec.name.to_string(),
@@ -159,14 +156,14 @@ impl Vm {
         });
         Ok(Vm {
             name: format!("{}/{}", spec.cluster, spec.name),
-            accelerator: Some(spec.accelerator.ok_or_else(|| refuse("its spec names no accelerator"))?),
+            accelerator: Some(spec.accelerator.ok_or_else(|| refuse("the spec does not name an accelerator"))?),
             dir: spec.dir.clone(),
             cpus: spec.cpus.unwrap_or(CPUS),
             memory: spec.memory.unwrap_or(MEMORY),
-            kernel: Some(spec.vmlinux.clone().ok_or_else(|| refuse("its image has no kernel"))?),
+            kernel: Some(spec.vmlinux.clone().ok_or_else(|| refuse("the image has no kernel"))?),
             stead_node: None,
-            initrd: Some(spec.initrd.clone().ok_or_else(|| refuse("its image has no initrd"))?),
-            // Each line on an emulated serial console takes a millisecond.
+            initrd: Some(spec.initrd.clone().ok_or_else(|| refuse("the image has no initrd"))?),
+            // Boot quietly, because each line on an emulated serial console takes a millisecond.
             arguments: ["quiet"]
                 .into_iter()
                 .chain(spec.kernel_arguments.iter().map(String::as_str))
@@ -183,29 +180,31 @@ impl Vm {
 }
 
 impl Vm {
-    /// Its kernel, and what runs it.
+    /// Returns the machine's kernel and accelerator. Fails if it has none.
     pub(crate) fn own_kernel(&self, backend: Backend) -> Result<(&Path, Accelerator), MachineError> {
         self.kernel.as_deref().zip(self.accelerator).ok_or_else(|| MachineError::Spec {
             name: self.name.clone(),
             backend,
-            why: "it has no kernel of its own".to_owned(),
+            why: "no kernel is specified".to_owned(),
         })
     }
 
-    /// Takes over what was changed of it while it ran.
+    /// Reloads the spec to pick up changes that were made while the machine was running.
     pub(crate) fn take_changes(&mut self) {
         let path = self.dir.join("machine.json");
         match stead_files::read_json::<VmSpec>(&path).at("read", &path) {
             Ok(Some(changed)) => *self = changed.vm,
-            // A machine in the foreground has no file, and the spec of a cluster's node never changes while it runs.
+            // A foreground machine has no spec file, and a cluster node's spec never changes while it runs.
             Ok(None) => {}
             Err(_) if files::read_json::<MachineSpec>(&path).is_some() => {}
             Err(e) => note(format!("booting with the previous machine spec: {}", chain(&e))),
         }
     }
 
-    /// The machine that this one and others can go on from. Where they differ it has drives without content, each a file in the
-    /// template's own directory, and interfaces that lead nowhere. With `has_root` it has made its root, in memory.
+    /// Returns the template machine from which this machine and similar ones can be forked.
+    ///
+    /// Per-machine drives are replaced by blank files in `dir`, and the NICs get placeholder addresses. With
+    /// `has_root`, the template also assembles its root filesystem in memory.
     pub(crate) fn template(&self, dir: &Path, has_root: bool) -> Self {
         let layers = self.node.as_ref().map_or(0, |node| node.layers);
         let stand_in = |drive: &Drive| Drive {
@@ -235,21 +234,22 @@ impl Vm {
     }
 }
 
-/// The files that a Stead node boots with. They become a drive anew at each boot.
+/// The files that a Stead node boots with. They are packed into a drive on every boot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeFiles {
-    /// The directory with `node.json`.
+    /// The directory that holds `node.json`.
     pub dir: PathBuf,
-    /// How many layers its root has.
+    /// The number of root filesystem layers.
     pub layers: u32,
 }
 
 impl NodeFiles {
-    /// The drive that they become, in the machine's directory.
+    /// The file name of the spec drive, in the machine's directory.
     pub(crate) const DRIVE: &str = "spec.tar";
 
-    /// What a node has before its disks: its layers, lowest first, and that drive. `machine` is the machine's directory.
+    /// Returns the node's files and the drives that precede its disks: its layers, lowest first, then the spec drive.
+    /// `machine` is the machine's directory.
     pub fn with_drives(dir: PathBuf, layers: &[PathBuf], machine: &Path) -> (Self, Vec<Drive>) {
         let read_only =
             |serial: String, path: PathBuf| Drive { serial, path, read_only: true, ..Drive::default() };
@@ -259,7 +259,7 @@ impl NodeFiles {
         (Self { dir, layers: layers.len() as u32 }, drives)
     }
 
-    /// Writes that drive; `fork` is for a machine that goes on from a template.
+    /// Writes the spec drive. `fork` carries the identity of a machine that is restored from a template.
     pub(crate) fn write_drive(&self, machine: &Path, fork: Option<Fork>) -> Result<(), MachineError> {
         let size = if fork.is_some() { VmBoot::FORK_DRIVE as usize } else { 0 };
         let boot = VmBoot { layers: self.layers, fork };
@@ -269,83 +269,78 @@ impl NodeFiles {
         Ok(files::write(&path, &tar, Durability::Volatile).at("write", &path)?)
     }
 
-    /// Whether the node's changes of its root are in memory.
+    /// Returns whether the node keeps the writable layer of its root filesystem in memory.
     pub(crate) fn root_is_in_memory(&self) -> bool {
         let spec = files::read_json::<NodeSpec>(&self.dir.join("node.json"));
         spec.is_some_and(|spec| spec.root == RootUpper::Tmpfs)
     }
 
-    /// Where that drive is.
+    /// Returns the path of the spec drive.
     pub(crate) fn drive(machine: &Path) -> PathBuf {
         machine.join(Self::DRIVE)
     }
 }
 
-/// A drive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Drive {
-    /// The serial that the guest sees, where the backend can give one.
+    /// The serial number that the guest sees, if the backend supports setting it.
     pub serial: String,
-    /// A file or a block device.
+    /// A regular file or a block device.
     pub path: PathBuf,
-    /// Whether it is a block device.
+    /// Whether `path` is a block device.
     #[serde(default)]
     pub is_device: bool,
-    /// Whether the guest may only read it.
     pub read_only: bool,
-    /// How the file is to be read. Never guessed from its content, which the guest writes.
+    /// The file format. It is never guessed from the content, because the guest controls that.
     #[serde(default)]
     pub format: DriveFormat,
-    /// What may pass.
+    /// The I/O rate limits.
     #[serde(default, skip_serializing_if = "Limits::is_none")]
     pub limits: Limits,
-    /// Whether its work is done in the background, by io_uring.
+    /// Whether to use asynchronous I/O (io_uring).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_async: bool,
-    /// Its place in the machine, if it can come and go: the slot of a `pc` machine, the root port of a `q35` one.
+    /// The position of a hotpluggable drive: a slot on a `pc` machine, or a root port on a `q35` machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot: Option<u8>,
 }
 
-/// The format of a drive's file.
+/// The file format of a drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DriveFormat {
-    /// The drive's bytes.
     #[default]
     Raw,
-    /// QEMU's own format: grows, has snapshots, and may name a file below it.
+    /// QEMU's format, which grows on demand and supports snapshots and backing files.
     Qcow2,
 }
 
-/// An interface.
+/// A network interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Nic {
-    /// Hardware address.
     pub mac: MacAddress,
-    /// What it is plugged into.
     pub link: Link,
-    /// The MTU that the guest is told; a bridge has its own.
+    /// The MTU to advertise to the guest. A bridge link has its own MTU.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
-    /// Whether it leads to the machine's metadata.
+    /// Whether the metadata service is reachable through this NIC.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_metadata: bool,
-    /// What the machine may receive.
+    /// The rate limits for traffic that the machine receives.
     #[serde(default, skip_serializing_if = "Limits::is_none")]
     pub rx: Limits,
-    /// What the machine may send.
+    /// The rate limits for traffic that the machine sends.
     #[serde(default, skip_serializing_if = "Limits::is_none")]
     pub tx: Limits,
-    /// Its place in the machine, if it can come and go: the slot of a `pc` machine, the root port of a `q35` one.
+    /// The position of a hotpluggable NIC: a slot on a `pc` machine, or a root port on a `q35` machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot: Option<u8>,
 }
 
 impl Nic {
-    /// One without limits.
+    /// Creates a NIC without rate limits.
     pub fn new(mac: MacAddress, link: Link) -> Self {
         Self {
             mac,
@@ -358,42 +353,40 @@ impl Nic {
         }
     }
 
-    /// Whether its host's end is a tap, which can take packets that are not in their final form yet.
+    /// Returns whether the host side is a tap, which supports checksum and segmentation offloads.
     pub(crate) fn has_tap(&self) -> bool {
         matches!(self.link, Link::Bridge { .. } | Link::Tap(_))
     }
 
-    /// The hardware address of a machine's interface that was given none: locally administered, and always the same for a name.
+    /// Returns the default MAC address of a machine's NIC. It is locally administered and derived from the machine's
+    /// name and the NIC's index.
     pub fn address(machine: &str, at: usize) -> MacAddress {
         let digest = Sha256::digest(format!("{machine}/{at}"));
         MacAddress([0x02, digest[0], digest[1], digest[2], digest[3], digest[4]])
     }
 }
 
-/// The host's end of an interface.
+/// The host side of a NIC.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum Link {
-    /// A tap on a bridge in a cluster's network namespace. Made for the machine, and gone with it.
+    /// A tap on a bridge in a cluster's network namespace. It is created and deleted with the machine.
     Bridge {
-        /// The tap.
         tap: String,
-        /// The bridge.
         bridge: String,
-        /// The tap's MTU.
         mtu: u16,
-        /// Name of the namespace.
+        /// The name of the network namespace.
         netns: String,
     },
-    /// A tap that somebody else made, and keeps.
+    /// An existing tap that the user manages.
     Tap(String),
-    /// A network of its own, by passt: a way out for everybody, without root.
+    /// A private user-mode network with rootless egress, provided by passt.
     User {
-        /// Ports of the host that lead to the machine.
+        /// The host ports to forward to the machine.
         publish: Vec<PublishWord>,
     },
-    /// Ports of the host that lead to the machine, at [`INSIDE`]. It reaches nothing by this interface.
+    /// A management NIC that only forwards host ports to the machine at [`MANAGEMENT_ADDRESS`]. It provides no egress.
     In(Vec<PublishWord>),
-    /// A socket that takes Ethernet frames, each after its length in four bytes: QEMU's `stream`.
+    /// A socket that carries Ethernet frames, each prefixed with a four-byte length, as in QEMU's `stream` netdev.
     Socket(PathBuf),
 }

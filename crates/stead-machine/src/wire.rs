@@ -1,7 +1,7 @@
-//! Carries Ethernet frames between a machine's interface and what it is plugged into, where they cannot be plugged into each other,
-//! or somebody in between is to answer.
+//! Relays Ethernet frames between a machine's NIC and its network, when the two cannot be connected directly or the
+//! metadata service must sit between them.
 //!
-//! Owns the copying. Frames are opaque, but for those to [`crate::metadata::ADDRESS`].
+//! Frames are opaque, except for those addressed to [`crate::metadata::ADDRESS`].
 
 use crate::{
     metadata::{self, Metadata},
@@ -28,35 +28,35 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// Bytes that are read at once.
+/// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
-/// Pause before a network that has ended is looked for again.
+/// The delay between attempts to reconnect to the network.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Frames that wait for whoever answers in between, or for the machine; more are lost, as on any wire.
+/// The length of the queues to and from the metadata service. Frames are dropped when a queue is full.
 const WAITING: usize = 64;
 
-/// A machine's end of a wire.
+/// The machine's end of a relay.
 #[derive(Debug)]
 pub(crate) enum End {
-    /// A connected socket that takes frames, each after its length in four bytes.
+    /// A connected socket that carries frames, each prefixed with a four-byte length.
     Stream(OwnedFd),
-    /// A tap without headers of its own.
+    /// A tap that carries plain Ethernet frames.
     Tap(OwnedFd),
 }
 
-/// What a machine is plugged into: a connected socket of the same kind.
+/// The network's end of a relay: a connected socket that carries length-prefixed frames.
 #[derive(Debug)]
 pub(crate) struct Network {
     socket: OwnedFd,
     again: Again,
 }
 
-/// Where the next connection comes from when one has ended.
+/// How to get a new connection after the current one closes.
 #[derive(Debug)]
 enum Again {
-    /// A switch, and the machine's name there.
+    /// Connect to a switch, under the given machine name.
     Switch(PathBuf, String),
-    /// Whoever connects here. It does not block.
+    /// Accept the next connection from a non-blocking listener.
     Listener(StdListener),
 }
 
@@ -70,13 +70,13 @@ impl Again {
 }
 
 impl Network {
-    /// Whoever has connected to this socket, and after its end the next one.
+    /// Uses the pending connection on `listener`, and later ones after it closes.
     pub(crate) fn accepted(listener: StdListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         Self::of(Again::Listener(listener))
     }
 
-    /// A switch, which may go and come back.
+    /// Connects to a switch, and reconnects if the switch restarts.
     pub(crate) fn switch(path: &Path, machine: &str) -> io::Result<Self> {
         Self::of(Again::Switch(path.to_owned(), machine.to_owned()))
     }
@@ -86,7 +86,7 @@ impl Network {
     }
 }
 
-/// A wire, until it is dropped.
+/// A running relay, which stops when dropped.
 #[derive(Debug)]
 pub(crate) struct Wire(Vec<JoinHandle<()>>);
 
@@ -97,7 +97,8 @@ impl Drop for Wire {
 }
 
 impl Wire {
-    /// Connects a machine with its network. Needs a runtime. With `metadata`, the machine has its data at an address that no network has.
+    /// Starts relaying between a machine and its network, on the current runtime. With `metadata`, also serves the
+    /// metadata address.
     pub(crate) fn start(machine: End, network: Network, metadata: Option<Metadata>) -> io::Result<Self> {
         let (from_machine, to_machine) = machine.split()?;
         let first = End::Stream(network.socket).split()?;
@@ -113,7 +114,7 @@ impl Wire {
     }
 }
 
-/// A machine's end, and whoever answers in between.
+/// The machine's end of the relay and the queues of its metadata service.
 struct Machine {
     from: Source,
     to: Sink,
@@ -136,11 +137,11 @@ impl Machine {
             if let Again::Switch(path, _) = &again {
                 let path = path.display();
                 stead_os::note(format_args!(
-                    "{path} has ended: the machine is connected again when it is back"
+                    "lost the connection to switch {path}; reconnecting when it is back"
                 ));
             }
             network = loop {
-                // What it sends meanwhile is lost, as without a cable.
+                // Drop the frames that the machine sends in the meantime, as an unplugged cable would.
                 let mut lost = Frames::default();
                 let pause = tokio::time::sleep(PAUSE);
                 tokio::pin!(pause);
@@ -158,20 +159,22 @@ impl Machine {
     }
 }
 
-/// From the machine to its network, but for what somebody else answers. Ends with the machine.
+/// Forwards frames from the machine to the network, diverting those for the metadata service. Returns when the machine
+/// disconnects.
 async fn carry(from: &mut Source, mut to: Sink, questions: Option<&mpsc::Sender<Vec<u8>>>) {
     let mut frames = Frames::default();
     while from.read(&mut frames).await.is_ok() {
         if let Some(questions) = questions {
             frames.take(metadata::is_question, |frame| drop(questions.try_send(frame)));
         }
-        // When the network has ended, its other direction shows that: that one must not be left in the middle of a frame.
+        // Ignore write errors. `receive` detects a closed network, and cancelling it here could split a frame.
         let _ = to.write(&frames).await;
         frames.0.clear();
     }
 }
 
-/// From the network, and from whoever answers in between, to the machine. The answer is whether the network ended, and not the machine.
+/// Forwards frames from the network and the metadata service to the machine. Returns `true` if the network
+/// disconnected, and `false` if the machine did.
 async fn deliver(mut from: Source, to: &mut Sink, answers: &mut mpsc::Receiver<Vec<u8>>) -> bool {
     let (mut frames, mut own) = (Frames::default(), Frames::default());
     loop {
@@ -192,7 +195,7 @@ async fn deliver(mut from: Source, to: &mut Sink, answers: &mut mpsc::Receiver<V
     }
 }
 
-/// Whole frames, each after its length.
+/// A buffer of complete, length-prefixed frames.
 #[derive(Debug, Default)]
 struct Frames(Vec<u8>);
 
@@ -202,13 +205,13 @@ impl Frames {
         self.0.extend_from_slice(frame);
     }
 
-    /// Calls `each` with every frame.
+    /// Calls `each` for every frame.
     fn each(&self, each: impl FnMut(&[u8])) {
-        // They were read by the same rules.
+        // The buffer holds only frames that were already validated.
         let _ = FrameReader::default().read(&self.0, each);
     }
 
-    /// Takes those out that `is_wanted`.
+    /// Removes the frames that match `is_wanted` and passes them to `give`.
     fn take(&mut self, is_wanted: impl Fn(&[u8]) -> bool, mut give: impl FnMut(Vec<u8>)) {
         let mut any = false;
         self.each(|frame| any |= is_wanted(frame));
@@ -255,7 +258,7 @@ impl End {
 }
 
 impl Source {
-    /// Waits for frames, and adds them. May be dropped at any moment: what has arrived is there at the next call.
+    /// Waits for frames and appends them to `frames`. Cancel-safe: partial data is kept for the next call.
     async fn read(&mut self, frames: &mut Frames) -> io::Result<()> {
         match self {
             Self::Stream { socket, reader, buffer } => {
@@ -285,7 +288,7 @@ impl Sink {
         match self {
             Self::Stream(socket) => socket.write_all(&frames.0).await,
             Self::Tap(tap) => {
-                // It takes a frame at once, or not at all: while it is down, or for want of memory. Then the frame is lost.
+                // A tap accepts a frame immediately or drops it, for example when it is down or out of memory.
                 frames.each(|frame| drop(tap.get_ref().write(frame)));
                 Ok(())
             }

@@ -1,6 +1,7 @@
-//! Checks that every cluster must pass: the fake, a real Incus, a real LXD. Each function checks one group of claims
-//! and panics when a claim fails. Needs at least two members, a storage pool `default` and a default profile with a
-//! root disk in that pool. Removes everything it creates.
+//! Conformance checks that the fake, real Incus and real LXD must all pass.
+//!
+//! Each function checks one area of the API, panics on failure and removes what it creates. The cluster needs at least
+//! two members, a storage pool `default`, and a default profile with a root disk in that pool.
 
 use crate::image::TinyImage;
 use std::{collections::BTreeSet, pin::Pin, time::Duration};
@@ -18,28 +19,27 @@ use stead_incus::{
 /// The cluster under test.
 #[derive(Debug)]
 pub struct Env {
-    /// A client of it.
     pub client: Client,
-    /// Two of its members.
+    /// The names of two cluster members.
     pub members: [String; 2],
-    /// An image that starts there.
+    /// An image that can start on the cluster.
     pub image: TinyImage,
-    /// Whether instances can be started: Incus 7 needs cgroup version 2. Everything else is checked there too.
+    /// Whether instances can start; Incus 7 requires cgroup v2. If not, all other checks still run.
     pub starts: bool,
 }
 
 const PROJECT: &str = "default";
 const SOON: Duration = Duration::from_secs(60);
 const STOP: Duration = Duration::from_secs(20);
-/// An ETag that matches no object any more.
+/// Returns an ETag that matches no object.
 fn stale() -> ETag {
     ETag::new("\"0000\"")
 }
 
-/// A group of claims, with its name.
+/// A named group of checks.
 pub type Group = (&'static str, for<'e> fn(&'e Env) -> Pin<Box<dyn Future<Output = ()> + 'e>>);
 
-/// All groups. Instances are created from the image that `images_and_aliases` leaves.
+/// All groups, in order. Later groups create instances from the image that `images_and_aliases` uploads.
 pub const GROUPS: [Group; 7] = [
     ("server", |env| Box::pin(server(env))),
     ("members_and_groups", |env| Box::pin(members_and_groups(env))),
@@ -59,7 +59,7 @@ pub async fn all(env: &Env) {
 
 #[track_caller]
 fn refused<T: std::fmt::Debug>(answer: Result<T, Error>, codes: &[u16]) -> Error {
-    let error = answer.expect_err("a refusal");
+    let error = answer.expect_err("expected an error");
     let code = error.code().unwrap_or_else(|| panic!("no code: {error:?}"));
     assert!(codes.contains(&code), "refused with {code}, not {codes:?}: {error}");
     error
@@ -69,7 +69,7 @@ fn changed<T: std::fmt::Debug>(answer: Result<T, Error>) {
     assert!(matches!(answer, Err(Error::Changed { .. })), "{answer:?}");
 }
 
-/// The server's description of itself; a missing API extension is refused by name.
+/// Checks the server's info, and that errors name a missing API extension.
 pub async fn server(env: &Env) {
     let c = &env.client;
     let server = c.server_info().await.unwrap();
@@ -110,7 +110,7 @@ pub async fn server(env: &Env) {
     let Tagged { value, etag } = c.server().await.unwrap();
     assert_eq!(value.config["user.stead-test"], "1");
     let mut config = value.config;
-    // A key that is left out would stay: the servers reset only the keys they know.
+    // Omitting the key would keep it, because the servers reset only the keys that they know.
     config.insert("user.stead-test".into(), String::new());
     c.send(&stead_incus::requests::server::put_config(&config, etag)).await.unwrap();
     assert!(!c.server().await.unwrap().value.config.contains_key("user.stead-test"));
@@ -123,7 +123,7 @@ pub async fn server(env: &Env) {
     refused(c.fetch::<Config>(&stead_incus::Request::get("/1.0/nowhere")).await, &[404]);
 }
 
-/// Members, their resources, groups.
+/// Checks members, their resources and cluster groups.
 pub async fn members_and_groups(env: &Env) {
     let c = &env.client;
     let names: BTreeSet<String> = c.members().await.unwrap().into_iter().map(|m| m.server_name).collect();
@@ -153,7 +153,7 @@ pub async fn members_and_groups(env: &Env) {
     refused(c.member("nobody").await, &[404]);
     refused(c.resources(Some("nobody")).await, &[400, 404, 500]);
 
-    // A member's settings, changed with their ETag.
+    // Updating a member requires its current ETag.
     let name = env.members[1].as_str();
     let Tagged { value, etag } = c.member(name).await.unwrap();
     let mut put = value.writable();
@@ -185,7 +185,7 @@ pub async fn members_and_groups(env: &Env) {
     refused(c.send(&cluster::delete_group("default")).await, &[400, 403]);
 }
 
-/// Profiles and projects.
+/// Checks profiles and projects.
 pub async fn profiles_and_projects(env: &Env) {
     let c = &env.client;
     let config = Config::from([("limits.cpu".to_owned(), "1".to_owned())]);
@@ -224,11 +224,11 @@ pub async fn profiles_and_projects(env: &Env) {
     refused(c.send(&projects::delete("default")).await, &[400, 403]);
 }
 
-/// Images, their names and properties. Leaves the image under the alias `stead-tiny`.
+/// Checks images, aliases and properties. Leaves the image in place under the alias `stead-tiny`.
 pub async fn images_and_aliases(env: &Env) {
     let c = &env.client;
     let fingerprint = upload(env).await;
-    // A second upload gives the same image.
+    // Uploading again yields the same fingerprint.
     assert_eq!(upload(env).await, fingerprint);
     let image = c.image(PROJECT, &fingerprint[..12]).await.unwrap();
     assert_eq!(image.value.fingerprint, fingerprint);
@@ -275,7 +275,7 @@ async fn gone(c: &Client, name: &str) {
     }
 }
 
-/// One instance: created, changed, started, snapshotted, renamed, stopped, copied, deleted.
+/// Creates, updates, starts, snapshots, stops, copies, renames and deletes an instance.
 pub async fn instances(env: &Env) {
     let c = &env.client;
     let [first, _] = &env.members;
@@ -288,7 +288,7 @@ pub async fn instances(env: &Env) {
     assert_eq!(made.value.expanded_devices["root"]["pool"], "default");
     assert_eq!(made.value.config["user.stead.group"], "web");
 
-    // Instances that cannot be created.
+    // Invalid instances are rejected.
     let again = c.create_instance(PROJECT, Some(first), &new).await;
     refused(again, &[400, 409, 500]);
     assert_eq!(c.instance(PROJECT, "stead-c1").await.unwrap().value.created_at, made.value.created_at);
@@ -313,7 +313,7 @@ pub async fn instances(env: &Env) {
     let running = Some("status eq Running");
     assert!(named(c.list_instances(scope, Detail::Settings, running).await.unwrap()).is_empty());
 
-    // Settings.
+    // Update the settings.
     let mut put = made.value.writable();
     put.description = "changed".into();
     put.config.insert("user.more".into(), "1".into());
@@ -362,7 +362,7 @@ pub async fn instances(env: &Env) {
     assert_eq!(c.instance(PROJECT, "stead-c1").await.unwrap().value.config["user.more"], "2");
     refused(c.restore_snapshot(PROJECT, "stead-c1", "never", false).await, &[400, 404, 500]);
 
-    // A copy, refreshed.
+    // Copy the instance, then refresh the copy.
     let copy = |refresh| NewInstance {
         name: "stead-c2".into(),
         source: InstanceSource::Copy {
@@ -386,7 +386,7 @@ pub async fn instances(env: &Env) {
     refused(c.delete_instance(PROJECT, "stead-c3").await, &[404]);
 }
 
-/// Starts and stops an instance, and checks what a running one refuses. Leaves it running.
+/// Starts an instance and checks which operations are rejected while it runs. Leaves it running.
 async fn running_instance(c: &Client, name: &str) {
     let state = |action| c.set_instance_state(PROJECT, name, action, STOP);
     refused(state(StateAction::Stop).await, &[400, 500]);
@@ -400,7 +400,7 @@ async fn running_instance(c: &Client, name: &str) {
     refused(c.rename_instance(PROJECT, name, "stead-c2").await, &[400, 500]);
 }
 
-/// Moves between members and between projects, and moves that are refused.
+/// Checks moves between members and projects, including rejected moves.
 pub async fn moves(env: &Env) {
     let c = &env.client;
     let [first, second] = &env.members;
@@ -410,7 +410,7 @@ pub async fn moves(env: &Env) {
     assert_eq!(c.move_instance(PROJECT, "stead-m1", &Move::to(second)).await.unwrap(), Moved::Done);
     assert_eq!(&whereabouts().await, second);
     assert_eq!(c.snapshots(PROJECT, "stead-m1").await.unwrap().len(), 1);
-    // Already there: the client sends no request; if it is sent, the servers refuse.
+    // The client skips a move to the current member. The servers would reject it.
     assert_eq!(c.move_instance(PROJECT, "stead-m1", &Move::to(second)).await.unwrap(), Moved::AlreadyThere);
     let same = c.run(&instances::relocate(PROJECT, "stead-m1", &Move::to(second)), SOON).await;
     refused(same, &[400, 500]);
@@ -421,7 +421,7 @@ pub async fn moves(env: &Env) {
         moves_of_a_running_instance(env).await;
     }
 
-    // To a group.
+    // Create an instance in a cluster group.
     let group = ClusterGroupPut { members: vec![first.clone()], ..ClusterGroupPut::default() };
     c.send(&cluster::create_group("stead-g", &group)).await.unwrap();
     c.create_instance(PROJECT, Some("@stead-g"), &NewInstance::of_image("stead-m2", "stead-tiny"))
@@ -433,7 +433,7 @@ pub async fn moves(env: &Env) {
     c.send(&cluster::update_group("stead-g", &ClusterGroupPut::default(), empty.etag)).await.unwrap();
     c.send(&cluster::delete_group("stead-g")).await.unwrap();
 
-    // Another project that uses the default project's profiles, so that there is a root disk.
+    // Move to a project that shares the default project's profiles, which provide the root disk.
     let shared = Config::from([("features.profiles".to_owned(), "false".to_owned())]);
     c.send(&projects::create("stead-y", &shared, "")).await.unwrap();
     let over = Move { project: Some("stead-y".into()), ..Move::default() };
@@ -450,12 +450,12 @@ pub async fn moves(env: &Env) {
     c.send(&projects::delete("stead-y")).await.unwrap();
 }
 
-/// `stead-m1` starts on the second member and ends stopped.
+/// Expects `stead-m1` on the second member, and leaves it stopped.
 async fn moves_of_a_running_instance(env: &Env) {
     let c = &env.client;
     let [first, second] = &env.members;
     let whereabouts = async || c.instance(PROJECT, "stead-m1").await.unwrap().value.location;
-    // A running instance: LXD stops it and starts it on the target; Incus requires it to be stopped.
+    // LXD stops a running instance and restarts it on the target. Incus requires it to be stopped first.
     c.set_instance_state(PROJECT, "stead-m1", StateAction::Start, STOP).await.unwrap();
     let moved = c.move_instance(PROJECT, "stead-m1", &Move::to(first)).await;
     let here = match c.dialect() {
@@ -470,7 +470,7 @@ async fn moves_of_a_running_instance(env: &Env) {
     };
     assert_eq!(&whereabouts().await, here);
     assert_eq!(c.instance_state(PROJECT, "stead-m1").await.unwrap().status, "Running");
-    // A live move fails, because none of these machines has CRIU. The instance stays and keeps running.
+    // A live move fails because the test machines lack CRIU. The instance keeps running where it is.
     let live = Move { live: true, ..Move::to(if here == first { second } else { first }) };
     refused(c.move_instance(PROJECT, "stead-m1", &live).await, &[400]);
     assert_eq!(&whereabouts().await, here);
@@ -482,7 +482,7 @@ async fn named_in(c: &Client, scope: Scope<'_>) -> Vec<String> {
     c.list_instances(scope, Detail::Settings, None).await.unwrap().into_iter().map(|i| i.name).collect()
 }
 
-/// Events report operations to earlier subscribers; ended operations are forgotten.
+/// Checks that subscribers receive operation events, and how finished and unknown operations are reported.
 pub async fn operations_and_events(env: &Env) {
     let c = &env.client;
     gone(c, "stead-o1").await;
@@ -495,12 +495,12 @@ pub async fn operations_and_events(env: &Env) {
     let done = c.wait(&operation, SOON).await.unwrap();
     assert_eq!((done.outcome(), done.id.as_str()), (Outcome::Success, id.as_str()));
     assert_eq!(done.progress().map(|p| p.percent), done.progress().map(|p| p.percent));
-    // It is still listed for a moment.
+    // A finished operation stays listed briefly.
     assert!(c.operations(Scope::Project(PROJECT)).await.unwrap().iter().any(|o| o.id == id));
 
     let (mut ended, mut created) = (false, false);
     while !(ended && created) {
-        let delivery = tokio::time::timeout(SOON, events.next()).await.expect("the events of it").unwrap();
+        let delivery = tokio::time::timeout(SOON, events.next()).await.expect("timed out waiting for events").unwrap();
         let Delivery::Event(event) = delivery else { panic!("the connection broke") };
         if let Some(o) = event.operation()
             && o.id == id
@@ -512,7 +512,7 @@ pub async fn operations_and_events(env: &Env) {
         }
     }
     drop(events);
-    // Waiting for an ended operation returns its result; for an unknown one, an error of its own.
+    // Waiting on a finished operation returns its result. Waiting on an unknown one returns `OutcomeUnknown`.
     c.wait(&operation, SOON).await.unwrap();
     let nobodys = Operation::known("POST /1.0/x", "/1.0/operations/11111111-1111-4111-8111-111111111111");
     match c.wait(&nobodys, SOON).await.unwrap_err() {
@@ -524,7 +524,7 @@ pub async fn operations_and_events(env: &Env) {
     refused(c.operation(&nobodys).await, &[404]);
     refused(c.cancel(&nobodys).await, &[404]);
 
-    // Waiting returns a failure with the server's message, in whichever way the server reports it.
+    // Waiting on a failed operation returns the server's message, however the server reports it.
     let failing = instances::set_state(PROJECT, "stead-o1", StateAction::Stop, STOP);
     let operation = c.begin(&failing).await.unwrap().expect("an operation");
     match c.wait(&operation, SOON).await.unwrap_err() {

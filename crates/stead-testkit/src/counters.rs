@@ -1,11 +1,8 @@
-//! A kernel's counters of instances, as files: cgroup v2 and network interfaces.
+//! Writes fake cgroup v2 and network interface counters for instances.
 
 use std::{fs, io, path::Path};
 
-/// Writes the counters of a running instance below `sys`, in place of `/sys`; `interface` is the host's end of its NIC.
-///
-/// # Errors
-/// They cannot be written.
+/// Writes a running instance's counters under `sys`, which replaces `/sys`. `interface` is the host side of its NIC.
 pub fn write(sys: &Path, instance: &str, interface: &str, cpu_ms: u64, memory_mib: u64) -> io::Result<()> {
     let group = sys.join("fs/cgroup").join(format!("lxc.payload.{instance}"));
     fs::create_dir_all(&group)?;

@@ -1,5 +1,7 @@
-//! Firecracker's API with QEMU behind it, which needs no KVM: drives without serials, no power off, and snapshots. It refuses what the
-//! real API refuses; a test against the real one is in the crate of the backend.
+//! A fake Firecracker that serves the real API but runs the guest in QEMU, so it needs no KVM.
+//!
+//! Like Firecracker, it gives drives no serials, cannot power off, supports snapshots and rejects invalid requests. The
+//! backend's crate also tests against the real program.
 
 use bytes::Bytes;
 use futures_util::future::pending;
@@ -20,30 +22,31 @@ use std::{
 use stead_os::qmp::{self, Qmp};
 use tokio::net::UnixListener;
 
-/// A version, its first two numbers.
+/// A Firecracker version as (major, minor).
 pub type Version = (u32, u32);
 
-/// The version that [`main`] has. Its devices are always on a PCI bus: QEMU's machine without one does not boot by emulation.
+/// The version that [`main`] reports. Its devices are always on a PCI bus, because QEMU's `microvm` machine does not
+/// boot under emulation.
 const VERSION: Version = (1, 16);
 
-/// A part of a body: name, type, whether it must be there, and since when.
+/// A field of a request body, as (name, type, required, first version).
 type Field = (&'static str, Kind, bool, Version);
 
-/// What a part may be.
+/// The type of a field.
 enum Kind {
     Text,
     Word(&'static [&'static str]),
     Texts,
     Flag,
     Number,
-    /// One of [`DEFINITIONS`].
+    /// An object described by the named entry of [`DEFINITIONS`].
     Body(&'static str),
-    /// Several of it.
+    /// An array of such objects.
     List(&'static str),
 }
 use Kind::{Body, Flag, List, Number, Text, Texts, Word};
 
-/// What bodies may have: definitions of the API descriptions of 1.8 to 1.16, as far as Stead uses them.
+/// The body definitions that Stead uses from the API specifications of versions 1.8 to 1.16.
 const DEFINITIONS: &[(&str, &[Field])] = &[
     (
         "InstanceActionInfo",
@@ -186,7 +189,7 @@ const DEFINITIONS: &[(&str, &[Field])] = &[
     ("VsockOverride", &[("uds_path", Text, true, (1, 16))]),
 ];
 
-/// What may be asked: method, path, body, and since when.
+/// The API's routes, as (method, path, body definition, first version).
 const PATHS: &[(&str, &str, &str, Version)] = &[
     ("PUT", "/actions", "InstanceActionInfo", (1, 8)),
     ("PUT", "/balloon", "Balloon", (1, 8)),
@@ -210,7 +213,7 @@ const PATHS: &[(&str, &str, &str, Version)] = &[
     ("PUT", "/vsock", "Vsock", (1, 8)),
 ];
 
-/// What that version has against a request with `body`.
+/// Validates a request, and returns the error message with which `version` would reject it, if any.
 pub fn fault(version: Version, method: &str, path: &str, body: &Value) -> Option<String> {
     let is_it = |known: &str| path == known || known.ends_with('/') && path.starts_with(known);
     let known = PATHS.iter().find(|(m, p, _, since)| *m == method && is_it(p) && *since <= version);
@@ -226,8 +229,8 @@ pub fn fault(version: Version, method: &str, path: &str, body: &Value) -> Option
 }
 
 fn body_fault(version: Version, definition: &str, body: &Value) -> Option<String> {
-    let Some(body) = body.as_object() else { return Some("the body is no object".to_owned()) };
-    // Metadata may be any object.
+    let Some(body) = body.as_object() else { return Some("the body is not an object".to_owned()) };
+    // Metadata has no definition, so any object is accepted.
     let (_, fields) = DEFINITIONS.iter().find(|(name, _)| *name == definition)?;
     for (name, value) in body {
         let known = fields.iter().find(|(n, _, _, since)| n == name && *since <= version);
@@ -259,10 +262,7 @@ fn body_fault(version: Version, definition: &str, body: &Value) -> Option<String
     missing.map(|(name, ..)| format!("missing field `{name}`"))
 }
 
-/// The program `firecracker`, for a test whose own executable a link of that name leads to.
-///
-/// # Panics
-/// It is used as Firecracker is not.
+/// Runs the fake `firecracker`. Call it from a test binary that was invoked under that name.
 pub fn main(arguments: &[String]) -> ExitCode {
     if arguments == ["--version"] {
         println!("Firecracker v{}.{}.0", VERSION.0, VERSION.1);
@@ -285,7 +285,7 @@ async fn serve(socket: &Path) -> ExitCode {
         let word = |name: &str| body[name].as_str().unwrap_or_default().to_owned();
         match (path.as_str(), word("action_type").as_str()) {
             _ if fault.is_some() => {}
-            // In a jail there is no QEMU: its guest does nothing.
+            // A jail contains no QEMU, so no guest runs there.
             (_, "InstanceStart") if !Path::new("/usr").exists() => {}
             (_, "InstanceStart") => drop(end.send(start(&told.lock().expect("no panic"), None))),
             (_, "SendCtrlAltDel") => send_keys().await,
@@ -307,7 +307,7 @@ async fn serve(socket: &Path) -> ExitCode {
             }
             ("/snapshot/load", _) => {
                 let state = fs::read(word("snapshot_path")).expect("a snapshot");
-                let state: Vec<(String, Value)> = serde_json::from_slice(&state).expect("what was told");
+                let state: Vec<(String, Value)> = serde_json::from_slice(&state).expect("the saved configuration");
                 let memory = body["mem_backend"]["backend_path"].as_str().expect("a path");
                 drop(end.send(start(&state, Some(memory))));
                 told.lock().expect("no panic").extend(state);
@@ -319,7 +319,7 @@ async fn serve(socket: &Path) -> ExitCode {
             None => (StatusCode::NO_CONTENT, String::new()),
             Some(why) => (StatusCode::BAD_REQUEST, json!({ "fault_message": why }).to_string()),
         };
-        let answer = Response::builder().status(status).body(Full::<Bytes>::from(text)).expect("an answer");
+        let answer = Response::builder().status(status).body(Full::<Bytes>::from(text)).expect("a response");
         Ok::<_, Infallible>(answer)
     });
     let talk = async {
@@ -337,7 +337,7 @@ async fn serve(socket: &Path) -> ExitCode {
         }
         let _ = qemu.wait();
         if has_halted {
-            // Firecracker does not know a power off.
+            // Firecracker keeps running after the guest powers off.
             return pending().await;
         }
         ExitCode::SUCCESS
@@ -348,11 +348,11 @@ async fn serve(socket: &Path) -> ExitCode {
     }
 }
 
-/// QEMU's sockets in the working directory, as each has one client: for its end, and for keys.
+/// QEMU's two QMP sockets, one for watching events and one for commands. Each serves one client.
 const QMP: &str = "behind.sock";
 const KEYS: &str = "keys.sock";
 
-/// Starts what it was told, or halts it where it was when its memory was written there. Dies with this process.
+/// Starts QEMU with the given configuration, or paused from the saved state in `memory`. QEMU dies with this process.
 fn start(told: &[(String, Value)], memory: Option<&str>) -> std::process::Child {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let set = |path: &str| {
@@ -394,8 +394,8 @@ fn start(told: &[(String, Value)], memory: Option<&str>) -> std::process::Child 
         }
     }
     if let Some(memory) = memory {
-        // It is read to its end before the machine goes on, even when the file has no name any more.
-        let memory = fs::File::open(memory).expect("its memory");
+        // Pass an open descriptor, so that QEMU can finish reading even if the file is deleted.
+        let memory = fs::File::open(memory).expect("open the memory file");
         rustix::io::fcntl_setfd(&memory, rustix::io::FdFlags::empty()).expect("a descriptor");
         command.args(["-S", "-incoming", &format!("fd:{}", memory.as_raw_fd())]);
         return command.spawn().expect("QEMU");
@@ -403,7 +403,7 @@ fn start(told: &[(String, Value)], memory: Option<&str>) -> std::process::Child 
     command.spawn().expect("QEMU")
 }
 
-/// Ctrl-alt-del on the guest's keyboard.
+/// The QMP command that presses keys on the guest's keyboard.
 #[derive(Serialize)]
 struct SendKey {
     keys: Vec<Value>,
@@ -427,7 +427,8 @@ impl qmp::Command for QueryStatus {
     type Answer = Value;
 }
 
-/// Has QEMU do something, and waits for as long as its state is one of these: memory is written and read while it answers.
+/// Runs a QMP command, then waits while QEMU's status is one of `busy`, because migration continues after the command
+/// returns.
 async fn ask(command: &impl qmp::Command, busy: &[&str]) {
     let patience = Duration::from_secs(20);
     let Ok(qmp) = Qmp::connect(Path::new(KEYS), patience).await else { return };

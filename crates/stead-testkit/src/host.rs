@@ -1,4 +1,5 @@
-//! The host that tests run on: the programs they need, the directories and disks they make, and what they leave behind.
+//! Helpers for the host that tests run on: required programs, scratch directories, loop devices and checks for
+//! leftovers.
 
 use crate::wait;
 use std::{
@@ -11,17 +12,17 @@ use std::{
 };
 use stead_os::command::find;
 
-/// Reports that a test is skipped, and why, in the form that the test runner reads.
+/// Reports a skipped test and the reason, in the format that the test runner parses.
 pub fn skipped(test: &str, why: &str) {
     println!("SKIP {test}: {why}");
 }
 
-/// Whether `make faults` runs the tests, which has time for what takes minutes.
+/// Returns whether the tests are running under `make faults`, which includes those that take minutes.
 pub fn has_time() -> bool {
     std::env::var_os("STEAD_TEST_FAULTS").is_some()
 }
 
-/// Whether a test is left to `make faults`; reports it as skipped then.
+/// Returns `true` and reports a skip unless the tests are running under `make faults`.
 pub fn lacks_time(test: &str) -> bool {
     if !has_time() {
         skipped(test, "`make faults` runs it");
@@ -29,7 +30,7 @@ pub fn lacks_time(test: &str) -> bool {
     !has_time()
 }
 
-/// Whether one of these programs is not installed; reports the test as skipped then.
+/// Returns `true` and reports a skip if any of the programs is not installed.
 pub fn lacks_programs(test: &str, programs: &[&str]) -> bool {
     let missing = missing(programs);
     if let Some(missing) = missing {
@@ -42,7 +43,7 @@ fn missing<'p>(programs: &[&'p str]) -> Option<&'p str> {
     programs.iter().copied().find(|p| find(p).is_none())
 }
 
-/// Whether this is not root, or one of these programs is not installed; reports the test as skipped then.
+/// Returns `true` and reports a skip if the user is not root or any of the programs is not installed.
 pub fn lacks_root_or_programs(test: &str, programs: &[&str]) -> bool {
     if !rustix::process::geteuid().is_root() {
         skipped(test, "needs root");
@@ -51,17 +52,14 @@ pub fn lacks_root_or_programs(test: &str, programs: &[&str]) -> bool {
     lacks_programs(test, programs)
 }
 
-/// A program of this host, also from the directories for root, without standard input.
+/// Builds a command with no standard input. The program is also searched for in the sbin directories.
 pub fn command(program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(find(program).unwrap_or_else(|| program.into()));
     command.args(arguments).stdin(Stdio::null());
     command
 }
 
-/// Runs a program and returns its standard output.
-///
-/// # Panics
-/// It fails.
+/// Runs a program and returns its standard output. Panics if it fails.
 #[track_caller]
 pub fn run(program: &str, arguments: &[&str]) -> String {
     let output = command(program, arguments).output().unwrap_or_else(|e| panic!("{program}: {e}"));
@@ -70,17 +68,14 @@ pub fn run(program: &str, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// A private directory on a real filesystem, which loop devices and FUSE need; removed when dropped.
+/// A private directory that is removed on drop. It is on a real filesystem, which loop devices and FUSE require.
 #[derive(Debug)]
 pub struct Scratch {
     path: PathBuf,
 }
 
 impl Scratch {
-    /// `/var/tmp/NAME-PID-NUMBER`.
-    ///
-    /// # Panics
-    /// It cannot be made.
+    /// Creates the directory `/var/tmp/NAME-PID-NUMBER`.
     pub fn new(name: &str) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let n = COUNT.fetch_add(1, Ordering::Relaxed);
@@ -103,30 +98,24 @@ impl Drop for Scratch {
     }
 }
 
-/// A file attached as a loop device for as long as this lives. By losetup: tests of our own loop devices use it too.
+/// A file that is attached to a loop device until this value is dropped. It uses losetup, so it can also test Stead's
+/// own loop device code.
 #[derive(Debug)]
 pub struct LoopDisk {
-    /// The device.
     pub device: PathBuf,
-    /// Held open: nobody else can detach it and take its number.
+    /// Kept open so that no other process can detach the device and reuse its number.
     _held: fs::File,
 }
 
 impl LoopDisk {
-    /// A new file of so many MiB, attached.
-    ///
-    /// # Panics
-    /// The file cannot be made, or there is no loop device.
+    /// Creates a blank file of `mib` MiB and attaches it.
     #[track_caller]
     pub fn blank(file: &Path, mib: u64) -> Self {
         fs::File::create(file).and_then(|f| f.set_len(mib << 20)).expect("a file for a disk");
         Self::of(file)
     }
 
-    /// A file, attached.
-    ///
-    /// # Panics
-    /// There is no loop device.
+    /// Attaches an existing file.
     #[track_caller]
     pub fn of(file: &Path) -> Self {
         let file = file.to_str().expect("a path as text");
@@ -141,19 +130,13 @@ impl Drop for LoopDisk {
     }
 }
 
-/// Everything on the host that mentions `needle`: network namespaces, mounts, loop devices, processes, cgroups, tables of
-/// nftables, each as `kind: text`.
-///
-/// # Panics
-/// /proc or /sys cannot be read.
+/// Returns every network namespace, mount, loop device, process, cgroup and nftables table on the host that mentions
+/// `needle`, each as `kind: text`.
 pub fn traces(needle: &str) -> BTreeSet<String> {
     traces_of(|_, text| text.contains(needle))
 }
 
-/// As [`traces`], for everything that `is` accepts by kind and text.
-///
-/// # Panics
-/// As there.
+/// Like [`traces`], but returns everything whose kind and text satisfy `matches`.
 pub fn traces_of(is: impl Fn(&str, &str) -> bool) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut keep = |kind: &str, text: String| {
@@ -164,7 +147,7 @@ pub fn traces_of(is: impl Fn(&str, &str) -> bool) -> BTreeSet<String> {
     for entry in fs::read_dir("/run/netns").into_iter().flatten().flatten() {
         keep("netns", entry.path().display().to_string());
     }
-    // As text: a line that our parser does not understand is a trace too.
+    // Match on the raw text, so that lines that Stead's parser rejects are found too.
     for line in fs::read_to_string("/proc/self/mountinfo").expect("mounts").lines() {
         keep("mount", line.to_owned());
     }
@@ -189,19 +172,13 @@ pub fn traces_of(is: impl Fn(&str, &str) -> bool) -> BTreeSet<String> {
     found
 }
 
-/// Waits until nothing mentions `needle` any more.
-///
-/// # Panics
-/// Something stays.
+/// Waits until nothing on the host mentions `needle`. Panics on timeout.
 #[track_caller]
 pub fn assert_no_traces(needle: &str) {
     assert_gone(|| traces(needle));
 }
 
-/// Waits until `left` finds nothing: the kernel removes some things in the background.
-///
-/// # Panics
-/// Something stays.
+/// Waits until `left` returns nothing, because the kernel removes some resources asynchronously. Panics on timeout.
 #[track_caller]
 pub fn assert_gone(mut left: impl FnMut() -> BTreeSet<String>) {
     let deadline = Instant::now() + wait::SOON;
@@ -223,7 +200,7 @@ mod tests {
     fn a_process_is_a_trace_until_it_has_ended() {
         let mark = format!("stead-testkit-trace-{}", std::process::id());
         let mut child = command("sh", &["-c", "read x; : $0", &mark]).stdin(Stdio::piped()).spawn().unwrap();
-        wait::eventually("the process is seen", || traces(&mark).iter().any(|t| t.starts_with("process: ")));
+        wait::eventually("the process to appear", || traces(&mark).iter().any(|t| t.starts_with("process: ")));
         drop(child.stdin.take());
         child.wait().unwrap();
         assert_no_traces(&mark);

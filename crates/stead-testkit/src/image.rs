@@ -1,27 +1,27 @@
-//! A minimal system container that starts, runs commands and stops on request: busybox under a shell script.
+//! A minimal system container image: busybox with a shell script as init. It can start, run commands and shut down.
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
-/// Metadata and root of an image for [`stead_incus::Client::upload_image`].
+/// The two files of an image, for [`stead_incus::Client::upload_image`].
 #[derive(Debug, Clone)]
 pub struct TinyImage {
-    /// A tar with `metadata.yaml`.
+    /// A tar archive containing `metadata.yaml`.
     pub metadata: PathBuf,
-    /// A tar of the root.
+    /// A tar archive of the root filesystem.
     pub rootfs: PathBuf,
 }
 
-/// Path of busybox in Debian's package `busybox-static`.
+/// The path of busybox in Debian's `busybox-static` package.
 const BUSYBOX: &str = "/bin/busybox";
 
-/// An init that ends on SIGPWR, by which the engines ask a container to shut down.
+/// An init that exits on SIGPWR, the signal that the engines use to shut a container down.
 const INIT: &str =
     "#!/bin/sh\ntrap 'exit 0' PWR TERM\necho tiny > /dev/console\nwhile true; do sleep 1 & wait $!; done\n";
 
-/// The same with an address by DHCP, which it asks for under its name.
+/// Like [`INIT`], but also requests an address by DHCP under its hostname.
 const NETWORKED: &str = r#"#!/bin/sh
 trap 'exit 0' PWR TERM
 ip link set lo up
@@ -30,7 +30,7 @@ udhcpc -f -S -t 9 -A 1 -i eth0 -x "hostname:$(hostname)" -s /etc/lease &
 while true; do sleep 1 & wait $!; done
 "#;
 
-/// What is done with a lease.
+/// The udhcpc script that applies a lease.
 const LEASE: &str = r#"#!/bin/sh
 [ "$1" = bound ] || [ "$1" = renew ] || exit 0
 ip address replace "$ip/$mask" dev eth0
@@ -38,24 +38,19 @@ ip route replace default via "$router"
 printf 'search %s\nnameserver %s\n' "$domain" "$dns" >/etc/resolv.conf
 "#;
 
-/// The commands in the image: all that tests run.
+/// The busybox applets that tests run in the image.
 const APPLETS: &[&str] = &[
     "sh", "sleep", "cat", "echo", "ls", "id", "pwd", "env", "stty", "true", "false", "wc", "head", "kill",
     "stat", "hostname", "ip", "nslookup", "ping", "udhcpc",
 ];
 
-/// Creates the two files in `directory`. `flavour` is written into the image, so that images differ.
-///
-/// # Errors
-/// busybox is not installed, or the files cannot be written.
+/// Creates an image's files in `directory`. `flavour` is written into the image so that fingerprints differ. Requires
+/// busybox.
 pub fn tiny(directory: &Path, flavour: &str) -> io::Result<TinyImage> {
     with_init(directory, flavour, INIT)
 }
 
-/// The same, with an address by DHCP.
-///
-/// # Errors
-/// As of [`tiny`].
+/// Like [`tiny`], but the container gets an address by DHCP.
 pub fn networked(directory: &Path, flavour: &str) -> io::Result<TinyImage> {
     with_init(directory, flavour, NETWORKED)
 }

@@ -1,4 +1,4 @@
-//! A kernel's smallest userland: busybox and a script.
+//! Builds a minimal initrd from busybox and a shell script.
 
 use std::{
     fs::{self, File},
@@ -8,11 +8,8 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Makes an initrd in `dir` whose init is this shell script, with every program of busybox in the path. `/proc`, `/sys` and `/dev`
-/// are mounted.
-///
-/// # Panics
-/// Busybox is missing.
+/// Creates an initrd in `dir` that runs `script` as init, with all busybox applets on PATH and `/proc`, `/sys` and
+/// `/dev` mounted. Panics if busybox is missing.
 pub fn of_script(dir: &Path, script: &str) -> PathBuf {
     let tree = dir.join("initrd-tree");
     for sub in ["bin", "proc", "sys", "dev"] {

@@ -1,10 +1,11 @@
-//! Kills of asynchronous work at a moment that does not depend on the speed of the machine.
+//! Simulates killing asynchronous work at a point that does not depend on the host's speed.
 
 use std::{future::poll_fn, pin::pin, task::Poll};
 
-/// The result of `work`, or none if it is dropped before, after `steps` polls. Each request to a server takes at least one.
+/// Polls `work` at most `steps` times. Returns its result, or `None` if it was dropped unfinished. Each request to a
+/// server takes at least one poll.
 ///
-/// A future that is dropped does no more than a process that is killed; the server goes on with what it began.
+/// A dropped future stops just like a killed process, while the server continues any work it has started.
 pub async fn killed_after<T>(mut steps: usize, work: impl Future<Output = T>) -> Option<T> {
     let mut work = pin!(work);
     poll_fn(|context| {

@@ -1,11 +1,16 @@
-//! For tests only: a cluster in memory that answers as Incus or LXD does ([`fake`]), a tiny image for real engines
-//! ([`image`]), a kernel's counters ([`counters`]), and checks that the fake and real engines must pass ([`body`]). Also the
-//! harness that tests of all crates share: waiting ([`wait`]), kills ([`kill`]), programs, disks and leftovers on the host ([`host`]), a userland for a
-//! kernel ([`initrd`]), Firecracker without KVM ([`firecracker`]), parts of a test ([`parts`]), and the records of
-//! earlier releases ([`released`]).
+//! Test support shared by all crates.
 //!
-//! The fake is for tests of code that uses the engines' API: fast, deterministic, with faults on demand. It never
-//! stands in for a real engine where the claim is about one; `body` checks that it behaves as they do.
+//! - [`fake`]: an in-memory Incus or LXD cluster.
+//! - [`conformance`]: checks that both the fake and real engines must pass.
+//! - [`image`] and [`initrd`]: a tiny container image and a tiny initrd.
+//! - [`firecracker`]: a fake Firecracker that needs no KVM.
+//! - [`counters`]: fake kernel counters for instances.
+//! - [`host`]: programs, disks and checks for leftovers on the host.
+//! - [`wait`], [`kill`] and [`parts`]: polling, simulated kills and multi-part tests.
+//! - [`released`]: the recorded interfaces of earlier releases.
+//!
+//! The fake is fast and deterministic and can inject faults, which suits tests of code that uses the engines' API. It
+//! never replaces a real engine in a test that makes a claim about one.
 
 pub mod body;
 pub mod counters;

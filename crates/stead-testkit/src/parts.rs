@@ -1,7 +1,7 @@
-//! Parts of a test that share something costly to start, such as a cluster with an engine. Each part is reported, and the
-//! parts after a failed one still run.
+//! Splits a test into parts that share an expensive fixture, such as a cluster with an engine. Each part is reported
+//! separately, and later parts still run after a failure.
 //!
-//! The test runner (`cargo xtask test`) reads the lines printed here and counts each part as a test.
+//! The test runner (`cargo xtask test`) parses the printed lines and counts each part as a test.
 
 use std::{
     any::Any,
@@ -9,7 +9,7 @@ use std::{
     time::Instant,
 };
 
-/// How a line about a part begins: `PART name: ok|FAIL|SKIP SECONDS: reason`.
+/// The prefix of a part's report line: `PART name: ok|FAIL|SKIP SECONDS: reason`.
 pub const MARK: &str = "PART ";
 
 /// The parts of one test.
@@ -26,13 +26,12 @@ impl Default for Parts {
 }
 
 impl Parts {
-    /// No parts yet.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Runs a part and reports it. Returns its result, or `None` if it panicked; the next parts find shared state as the panic
-    /// left it.
+    /// Runs a part and reports it. Returns its result, or `None` if it panicked. Later parts see the shared state as
+    /// the panic left it.
     pub fn run<T>(&mut self, name: &str, part: impl FnOnce() -> T) -> Option<T> {
         let began = Instant::now();
         let outcome = catch_unwind(AssertUnwindSafe(part));
@@ -50,27 +49,23 @@ impl Parts {
         }
     }
 
-    /// Reports a part that cannot run here, and why.
+    /// Reports that a part cannot run on this host.
     pub fn skip(&mut self, name: &str, why: &str) {
         (self.report)(format!("{MARK}{name}: SKIP 0: {why}"));
     }
 
-    /// Whether a part has failed.
     pub fn any_failed(&self) -> bool {
         !self.failed.is_empty()
     }
 
-    /// After the last part.
-    ///
-    /// # Panics
-    /// A part failed.
+    /// Finishes the test, and panics if any part failed.
     #[track_caller]
     pub fn end(self) {
         assert!(self.failed.is_empty(), "failed: {}", self.failed.join(", "));
     }
 }
 
-/// The message of a panic, in one line.
+/// Returns a panic's message as a single line.
 fn reason(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("panicked");
@@ -84,7 +79,7 @@ mod tests {
 
     #[test]
     fn the_parts_after_a_failed_one_run() {
-        // Not on standard output: the runner would read it.
+        // Collect the lines instead of printing them, because the runner would parse them.
         static LINES: Mutex<Vec<String>> = Mutex::new(Vec::new());
         let mut parts = Parts { report: |line| LINES.lock().unwrap().push(line), ..Parts::new() };
         assert_eq!(parts.run("one", || 1), Some(1));

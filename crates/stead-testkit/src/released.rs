@@ -1,7 +1,7 @@
-//! What earlier releases offered and stored, as recorded in `releases/<commit>/`.
+//! The interfaces and stored documents of earlier releases, as recorded in `releases/<commit>/`.
 //!
-//! A list (`<name>.txt`) has one line for each thing that programs may rely on, such as a flag. A fixture (`state/<name>`) is a
-//! document that the release wrote. `releases/README.md` explains how to record a release.
+//! A list (`<name>.txt`) has one line per item that other programs may rely on, such as a flag. A fixture
+//! (`state/<name>`) is a document that the release wrote. `releases/README.md` explains how to record a release.
 
 use serde_json::Value;
 use std::{
@@ -11,26 +11,26 @@ use std::{
 };
 use stead_model::format::{self, FormatError, Stored, VERSION_KEY};
 
-/// The top of this checkout.
+/// Returns the root of this checkout.
 pub fn checkout() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// The directories of all releases, by commit.
+/// Returns the commit and directory of every recorded release.
 fn releases() -> Vec<(String, PathBuf)> {
     let entries = fs::read_dir(checkout().join("releases")).expect("releases/ exists").flatten();
     let directories = entries.filter(|entry| entry.path().is_dir());
     directories.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path())).collect()
 }
 
-/// The released commits, in alphabetical order.
+/// Returns the released commits in alphabetical order.
 pub fn commits() -> Vec<String> {
     let mut commits: Vec<String> = releases().into_iter().map(|(commit, _)| commit).collect();
     commits.sort();
     commits
 }
 
-/// A release that the tests record instead of checking this checkout.
+/// A release that is being recorded. While it is, the tests write its record instead of checking this checkout.
 #[derive(Debug)]
 pub struct Recording {
     /// The release's source tree, with its binaries in `build/`.
@@ -39,11 +39,11 @@ pub struct Recording {
 }
 
 impl Recording {
-    /// The release that `STEAD_RECORD_COMMIT` and `STEAD_RECORD_CHECKOUT` name, if they are set.
+    /// Returns the release named by `STEAD_RECORD_COMMIT` and `STEAD_RECORD_CHECKOUT`, if they are set.
     pub fn requested() -> Option<Self> {
         let commit = env::var_os("STEAD_RECORD_COMMIT")?;
         let source =
-            env::var_os("STEAD_RECORD_CHECKOUT").expect("STEAD_RECORD_CHECKOUT names the source tree");
+            env::var_os("STEAD_RECORD_CHECKOUT").expect("STEAD_RECORD_CHECKOUT must point to the release's source tree");
         Some(Self { checkout: source.into(), directory: checkout().join("releases").join(commit) })
     }
 
@@ -55,7 +55,8 @@ impl Recording {
     }
 }
 
-/// The lines of a list in all releases, each with the commit that has it. Lines in the release's `<list>.replaced` are left out.
+/// Returns the lines of a list from all releases, each with its commit. Lines in a release's `<list>.replaced` are
+/// omitted.
 pub fn recorded(list: &str) -> Vec<(String, String)> {
     let mut all = Vec::new();
     for (commit, directory) in releases() {
@@ -69,7 +70,8 @@ pub fn recorded(list: &str) -> Vec<(String, String)> {
     all
 }
 
-/// Asserts that `now` has every line that a release had in this list. While a release is recorded, writes the list instead.
+/// Asserts that `now` contains every line that any release had in this list. When recording a release, writes the list
+/// instead.
 #[track_caller]
 pub fn assert_only_grows(list: &str, now: &BTreeSet<String>) {
     if let Some(recording) = Recording::requested() {
@@ -85,12 +87,12 @@ pub fn assert_only_grows(list: &str, now: &BTreeSet<String>) {
     let lost: Vec<String> = lost.map(|(commit, line)| format!("{commit}: {line}")).collect();
     assert!(
         lost.is_empty(),
-        "released {list} are gone; restore them, as aliases if need be:\n{}",
+        "released {list} were removed; restore them, as aliases if necessary:\n{}",
         lost.join("\n")
     );
 }
 
-/// The fixtures whose names start with `prefix`, from all releases, with their paths.
+/// Returns the path and content of every fixture whose name starts with `prefix`, from all releases.
 #[track_caller]
 pub fn fixtures(prefix: &str) -> Vec<(PathBuf, String)> {
     let files =
@@ -103,16 +105,16 @@ pub fn fixtures(prefix: &str) -> Vec<(PathBuf, String)> {
     found
 }
 
-/// Asserts that every fixture with this prefix opens as `T` without losing a value, and that it would be refused if a newer
-/// release had written it.
+/// Asserts that every fixture with this prefix loads as `T` without losing a value, and would be rejected if it had a
+/// newer format version.
 #[track_caller]
 pub fn assert_opens<T: Stored>(prefix: &str) {
     for (path, text) in fixtures(prefix) {
         let path = path.display();
         let value: T = format::decode(&text).unwrap_or_else(|e| panic!("{path}: {e}"));
-        let mut original: Value = serde_json::from_str(&text).expect("it was parsed before");
-        T::FORMAT.upgrade(&mut original).expect("it was migrated before");
-        let written = format::encode(&value).expect("it can be written");
+        let mut original: Value = serde_json::from_str(&text).expect("the fixture is valid JSON");
+        T::FORMAT.upgrade(&mut original).expect("the fixture can be migrated");
+        let written = format::encode(&value).expect("the value can be encoded");
         assert_eq!(first_loss(&original, &written), None, "{path} lost this value");
         original[VERSION_KEY] = (T::FORMAT.version() + 1).into();
         let newer = format::decode::<T>(original.to_string());
@@ -120,7 +122,7 @@ pub fn assert_opens<T: Stored>(prefix: &str) {
     }
 }
 
-/// The path of the first value in `old` that `new` lacks or has changed. Empty values may be left out.
+/// Returns the path of the first value in `old` that is missing or different in `new`. Empty values may be omitted.
 fn first_loss(old: &Value, new: &Value) -> Option<String> {
     let below = |key: &dyn std::fmt::Display, old, new| Some(format!(".{key}{}", first_loss(old, new)?));
     match old {

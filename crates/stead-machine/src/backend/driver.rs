@@ -1,4 +1,4 @@
-//! What every backend is asked, and does.
+//! The traits that every backend implements, and the values they exchange with the supervisor.
 
 use crate::{
     MachineError, MachineSpec, TeardownError,
@@ -14,19 +14,20 @@ use std::{io, os::fd::OwnedFd, path::Path, sync::Arc, time::Duration};
 use stead_model::Bytes;
 use stead_model::format::{Format, Stored};
 
-/// What a backend's machines get where a cluster file leaves it open.
+/// A backend's defaults for settings that the cluster file omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Profile {
-    /// CPUs of a machine; `None` for no limit.
+    /// Default CPU count; `None` means no limit.
     pub cpus: Option<u32>,
-    /// Memory of a machine; `None` for no limit.
+    /// Default memory size; `None` means no limit.
     pub memory: Option<Bytes>,
-    /// How long its nodes may take to start when nothing is emulated.
+    /// Startup timeouts for nodes that run without emulation.
     pub patience: Patience,
 }
 
 impl Profile {
-    /// That of a backend whose machines have a kernel of their own. It boots first: seconds with KVM, and more on a loaded host.
+    /// The defaults for VM backends. The timeouts include the kernel's boot, which takes seconds with KVM and longer on
+    /// a loaded host.
     pub(crate) const VM: Self = Self {
         cpus: Some(CPUS),
         memory: Some(MEMORY),
@@ -34,38 +35,38 @@ impl Profile {
     };
 }
 
-/// How long a node may take from the start of its machine, on a host that has far too much to do.
+/// Startup timeouts for a node, measured from the start of its machine. They allow for a heavily overloaded host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Patience {
-    /// Until its agent answers.
+    /// Time allowed for the agent to respond.
     pub agent: Duration,
-    /// Until its services and its engine run.
+    /// Time allowed for the services and the engine to start.
     pub running: Duration,
 }
 
-/// What runs a machine that stands alone.
+/// The commands and API requests that would launch a standalone machine, as shown by a dry run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Script {
-    /// Commands, in their order, with descriptors as they would be numbered.
+    /// The commands in execution order, with the file descriptor numbers they would receive.
     pub commands: Vec<Vec<String>>,
-    /// What the last of them is told through its API, in order.
+    /// The API requests sent to the last command's process, in order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub requests: Vec<serde_json::Value>,
-    /// The directory that it is locked into, and what is there.
+    /// The jail's root directory and the files mounted into it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jail: Option<serde_json::Value>,
 }
 
-/// What a machine's devices have moved since it booted.
+/// I/O counters of a machine's devices since boot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// Read from its disks.
+    /// Bytes read from disks.
     pub read: Bytes,
-    /// Written to its disks.
+    /// Bytes written to disks.
     pub written: Bytes,
-    /// Received by its interfaces, where that is counted.
+    /// Bytes received by NICs, if the backend counts them.
     pub received: Option<Bytes>,
-    /// Sent by its interfaces, where that is counted.
+    /// Bytes sent by NICs, if the backend counts them.
     pub sent: Option<Bytes>,
 }
 
@@ -73,136 +74,144 @@ impl Stored for Traffic {
     const FORMAT: Format = Format::new("traffic counters");
 }
 
-/// Devices of a running machine whose limits have changed, by their place in its spec.
+/// The devices of a running machine whose limits have changed, identified by their index in the spec.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Changed {
-    /// Drives. Their sizes are read anew, too.
+    /// Indexes of changed drives. The backend also rereads their sizes.
     pub drives: Vec<usize>,
-    /// Interfaces.
+    /// Indexes of changed NICs.
     pub nics: Vec<usize>,
-    /// The balloon.
+    /// Whether the balloon size changed.
     pub balloon: bool,
 }
 
-/// A device that comes or goes while a machine runs.
+/// A device that can be hotplugged into, or removed from, a running machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Device {
-    /// A drive.
     Drive(Drive),
-    /// An interface.
     Nic(Nic),
 }
 
-/// What ends for good.
+/// How much of a cluster is being permanently deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Extent {
-    /// Some machines of a cluster.
+    /// Some of the cluster's machines.
     Machines,
-    /// All of it.
+    /// The entire cluster.
     Cluster,
 }
 
-/// Writes down what else is to be known of a machine that stands still.
+/// A callback that records additional state while a machine is paused for a snapshot.
 pub type Note<'a> = &'a dyn Fn() -> io::Result<()>;
 
-/// What some backends can do with a machine while it runs.
+/// Optional operations on a running machine.
 pub(crate) trait Live: Sync {
-    /// What its devices have moved; `None` when it does not answer.
+    /// Returns the machine's I/O counters, or `None` if the VMM does not respond.
     fn traffic<'a>(&self, vm: &'a Vm) -> LocalBoxFuture<'a, Option<Traffic>>;
-    /// Gives devices the limits that they have in `vm`.
+    /// Applies the limits in `vm` to the changed devices.
     fn adjust<'a>(&self, vm: &'a Vm, changed: &'a Changed) -> LocalBoxFuture<'a, Result<(), MachineError>>;
-    /// Writes down where it is and halts it for good; its next boot goes on from there. Whoever calls this ends it. `note` is called once it
-    /// stands still, before any boot would go on from there.
+    /// Pauses the machine and writes a snapshot, from which the next boot resumes. The caller must then stop the VMM.
+    ///
+    /// `on_paused` runs after the machine has paused and before the snapshot becomes visible to a later boot.
     fn suspend<'a>(&self, vm: &'a Vm, note: Note<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>>;
-    /// Whether its next boot goes on where a suspended one was.
+    /// Returns whether the next boot will resume from a snapshot.
     fn is_suspended(&self, dir: &Path) -> bool;
-    /// Files in its directory that say where a suspended one was.
+    /// Returns the names of the snapshot files, relative to the machine's directory.
     fn suspended_files(&self) -> &'static [&'static str];
-    /// Whether its devices can come and go.
+    /// Returns the hotplug interface, if the backend supports hotplug.
     fn plugs(&self) -> Option<&dyn Plugs> {
         None
     }
 }
 
-/// What a backend can do whose machines have plugs.
+/// Device hotplug and screenshots for a running machine.
 pub(crate) trait Plugs: Sync {
-    /// The place for one more device.
+    /// Returns a free slot for one more device.
     fn free_slot(&self, vm: &Vm) -> Result<u8, MachineError>;
-    /// Plugs a device in, at its place.
+    /// Hotplugs a device into its assigned slot.
     fn attach<'a>(&self, vm: &'a Vm, device: &'a Device) -> LocalBoxFuture<'a, Result<(), MachineError>>;
-    /// Has the guest let go of a device, and removes it. One that is not there any more is no error.
+    /// Requests that the guest release a device, then removes it. Succeeds if the device is already gone.
     fn detach<'a>(&self, vm: &'a Vm, device: &'a Device) -> LocalBoxFuture<'a, Result<(), MachineError>>;
-    /// Writes what the machine's screen shows to a file, as PNG.
+    /// Saves a PNG screenshot of the machine's display to `file`.
     fn screenshot<'a>(&self, vm: &'a Vm, file: &'a Path) -> LocalBoxFuture<'a, Result<(), MachineError>>;
 }
 
-/// One backend. It has no state: what it knows of a machine is in the spec, or in what [`Driver::prepare`] gives.
+/// A machine backend. Drivers are stateless: per-machine state lives in the spec or in the value that
+/// [`Driver::prepare`] returns.
 pub(crate) trait Driver: Sync {
-    /// What its machines get.
+    /// Returns the backend's default resources and timeouts.
     fn profile(&self) -> Profile;
-    /// Programs it runs on the host.
+    /// Returns the host programs that the backend runs.
     fn tools(&self) -> &'static [Tool];
-    /// Asks its program what it is and has. That takes longer than to start it, so only the doctor does.
+    /// Queries the backend's program for its version and features. This is slower than starting the program, so only
+    /// `stead doctor` calls it.
     fn probe(&self) -> Option<(Tool, Probed)> {
         None
     }
-    /// What keeps it from working on this host, as fragments for people; empty when nothing does.
+    /// Describes each requirement of the backend that this host does not meet. An empty list means the backend is
+    /// usable.
     fn obstacles(&self, host: &HostFacts) -> Vec<String>;
-    /// What runs the guests' instructions on this host; `None` when they share the host's kernel.
+    /// Returns the accelerator that guests would use on this host, or `None` if they share the host's kernel.
     fn accelerator(&self, host: &HostFacts) -> Option<Accelerator>;
-    /// Whether `auto` may choose it.
+    /// Returns whether `--backend auto` may select this backend.
     fn is_automatic(&self) -> bool {
         true
     }
-    /// Whether its machines may have an interface that is only a way in ([`crate::vm::Link::In`]).
+    /// Returns whether machines can have a management NIC ([`crate::vm::Link::Management`]).
     fn has_way_in(&self) -> bool {
         false
     }
-    /// Whether its machines can go on from a template.
+    /// Returns whether machines can be restored from a boot snapshot (template).
     fn has_templates(&self) -> bool {
         false
     }
-    /// What stands at the host's end of its machines' interfaces.
+    /// Returns the kind of device on the host side of each NIC.
     fn link_kind(&self) -> LinkKind;
-    /// Makes what lasts over the reboots of one machine. What an earlier supervisor left of it is used or replaced.
+    /// Creates the resources that persist across a machine's reboots. Leftovers from an earlier supervisor are reused
+    /// or replaced.
     fn prepare(&self, spec: &Arc<MachineSpec>) -> Result<Box<dyn Prepared>, MachineError>;
-    /// Writes its own choices into a machine that stands alone, so that they outlast changes of the machine and of Stead. Pure.
+    /// Records the backend's defaults in a standalone machine's spec, so that they stay fixed when the machine is
+    /// edited or Stead is upgraded. Has no side effects.
     fn complete(&self, _: &mut Vm) {}
-    /// Removes what a machine that stands alone may have left elsewhere on the host. Idempotent.
+    /// Removes host resources that a standalone machine may have left outside its directory. Idempotent.
     fn cleanup_alone(&self, _: &Vm) -> Result<(), TeardownError> {
         Ok(())
     }
-    /// Makes what lasts over the reboots of a machine that stands alone. `console` is the other end of its serial console, a
-    /// socket; without one it has a log, as nodes of clusters have.
+    /// Creates the resources that persist across a standalone machine's reboots.
+    ///
+    /// `console` is a socket to attach to the serial console. Without it, console output goes to a log, as it does for
+    /// cluster nodes.
     fn prepare_alone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError>;
-    /// What that would do.
+    /// Returns the commands and requests that would launch the machine, without running them.
     fn script(&self, vm: &Vm) -> Result<Script, MachineError>;
-    /// What it can do with a machine that runs; `None` for nothing but to end it.
+    /// Returns the operations available on a running machine, or `None` if the backend can only stop it.
     fn live(&self) -> Option<&dyn Live> {
         None
     }
-    /// Files in a machine's directory that are worth nothing once it has ended.
+    /// Returns the files in a machine's directory that can be deleted after it stops.
     fn litter(&self) -> &'static [&'static str] {
         &[]
     }
-    /// Removes what machines of one cluster may have left elsewhere on the host when their supervisors were killed. Idempotent.
+    /// Removes host resources that a cluster's machines may have left behind when their supervisors were killed.
+    /// Idempotent.
     fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError>;
-    /// Whether [`Driver::cleanup`] also ends what still runs of a machine, so that its supervisor may be killed.
+    /// Returns whether [`Driver::cleanup`] also stops a machine's remaining processes, which makes it safe to kill the
+    /// supervisor.
     fn cleanup_ends(&self) -> bool;
 
-    /// Removes what machines of one cluster keep outside of their directories, which are about to be deleted. They were cleaned up
-    /// after. Idempotent.
+    /// Deletes the data that machines keep outside their directories. Called after [`Driver::cleanup`], just before the
+    /// directories are deleted. Idempotent.
     fn discard(&self, _: &[&MachineSpec], _: Extent) -> Result<(), TeardownError> {
         Ok(())
     }
 }
 
-/// A machine between boots.
+/// A machine that is ready to boot or reboot.
 pub(crate) trait Prepared {
-    /// Makes what takes long and is not the machine's own. May be dropped at any moment.
+    /// Performs slow setup that is shared with other machines. The future may be cancelled at any point.
     fn get_ready(&mut self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {})
     }
-    /// Boots it. The guest dies with the supervisor.
+    /// Boots the machine. The guest is killed if the supervisor exits.
     fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>>;
 }

@@ -1,7 +1,6 @@
-//! The backends: ways to start a machine.
+//! The machine backends and the selection of `--backend auto`.
 //!
-//! Owns their table, and what `auto` means. Whoever wants to know in what backends differ asks here; nothing outside of
-//! this folder matches on [`Backend`].
+//! Other modules query backend differences through the functions here and do not match on [`Backend`].
 
 mod driver;
 pub(crate) mod firecracker;
@@ -34,11 +33,10 @@ use std::{
 use stead_model::cluster::Backend;
 use stead_os::PathContext;
 
-/// One row a backend. A variant of [`Backend`] without a row does not compile. Of two that suit a host equally well,
-/// `auto` takes the upper one.
+/// Defines the backend table. A [`Backend`] variant without a row fails to compile. If two backends suit a host equally
+/// well, `auto` picks the earlier row.
 macro_rules! table {
     ($($backend:ident => $driver:expr,)+) => {
-        /// Every backend.
         pub const ALL: &[Backend] = &[$(Backend::$backend),+];
 
         pub(crate) fn driver(backend: Backend) -> &'static dyn Driver {
@@ -56,54 +54,56 @@ table! {
     Incus => incus::Incus,
 }
 
-/// How long an emulated node may take, whatever emulates it. Measured on two cores: 18 s to agent, 40 s to engine.
+/// Startup timeouts for emulated nodes on any backend. On two cores, the agent took 18 s to respond and the engine 40
+/// s.
 const EMULATED: Patience = Patience { agent: Duration::from_secs(120), running: Duration::from_secs(600) };
 
-/// Looks at what the choice of a backend depends on; `state_dir` is where machines are kept.
+/// Collects the host facts that determine which backends work. `state_dir` is the directory that holds machine state.
 pub fn observe(state_dir: &Path) -> HostFacts {
     host::observe(state_dir, ALL.iter().flat_map(|b| tools(*b)).map(|tool| tool.name))
 }
 
-/// Asks the installed programs of all backends what they are and have.
+/// Queries the installed programs of all backends for their versions and features.
 pub(crate) fn probe() -> BTreeMap<&'static str, Probed> {
     ALL.iter().filter_map(|b| driver(*b).probe()).map(|(tool, probed)| (tool.name, probed)).collect()
 }
 
-/// What a backend's machines get where a cluster file leaves it open.
+/// Returns a backend's defaults for settings that the cluster file omits.
 pub fn profile(backend: Backend) -> Profile {
     driver(backend).profile()
 }
 
-/// What keeps a backend from working on this host, as fragments for people; empty when nothing does.
+/// Describes each requirement of a backend that this host does not meet. An empty list means the backend is usable.
 pub fn obstacles(backend: Backend, host: &HostFacts) -> Vec<String> {
     driver(backend).obstacles(host)
 }
 
-/// Whether a backend matters on this host: `auto` may choose it, or somebody has installed its program.
+/// Returns whether a backend is relevant on this host: `auto` may select it, or its program is installed.
 pub(crate) fn concerns(backend: Backend, host: &HostFacts) -> bool {
     driver(backend).is_automatic() || tools(backend).iter().any(|tool| host.has(tool.name))
 }
 
-/// What runs the instructions of a backend's machines on this host; `None` when they share the host's kernel.
+/// Returns the accelerator that a backend would use on this host, or `None` if its machines share the host's kernel.
 pub fn accelerator(backend: Backend, host: &HostFacts) -> Option<Accelerator> {
     driver(backend).accelerator(host)
 }
 
-/// Whether ports of the host can lead to a backend's machines whatever their own networks are ([`crate::vm::Link::In`]).
+/// Returns whether a backend can publish host ports regardless of a machine's other NICs
+/// ([`crate::vm::Link::Management`]).
 pub fn has_way_in(backend: Backend) -> bool {
     driver(backend).has_way_in()
 }
 
-/// Whether a machine goes on from a template, if that is wished for. `None` is no wish.
+/// Returns whether a machine is restored from a boot snapshot. `requested` is the user's setting and defaults to no.
 ///
 /// # Errors
-/// The backend's machines cannot, as a fragment.
+/// Fails if a fork is requested and the backend does not support it.
 pub fn forks(backend: Backend, wish: Option<bool>) -> Result<bool, String> {
     match wish {
         Some(true) if !driver(backend).has_templates() => {
             let can = ALL.iter().filter(|b| driver(**b).has_templates()).map(Backend::to_string);
             Err(format!(
-                "{backend} machines cannot be forks; {} machines can",
+                "the {backend} backend does not support forks; use {}",
                 can.collect::<Vec<_>>().join(", ")
             ))
         }
@@ -111,13 +111,10 @@ pub fn forks(backend: Backend, wish: Option<bool>) -> Result<bool, String> {
     }
 }
 
-/// Removes all templates, and tells how much room they took, in bytes. Machines that went on from one keep its memory.
-///
-/// # Errors
-/// One cannot be removed.
+/// Deletes all boot snapshots (templates) and returns the number of bytes freed. Running forks keep their memory.
 pub fn remove_templates(templates: &Path) -> Result<u64, MachineError> {
     let mut freed = 0;
-    // Whoever makes one holds the lock.
+    // A process that is creating a template holds this lock.
     let lock = match templates.is_dir() {
         true => Lock::take(&templates.join("lock"), Duration::ZERO).at("lock", templates)?,
         false => None,
@@ -135,84 +132,77 @@ pub fn remove_templates(templates: &Path) -> Result<u64, MachineError> {
     Ok(freed)
 }
 
-/// Makes the choices that are a backend's own for a machine that stands alone, such as the places of its devices. Pure.
+/// Records a backend's defaults, such as device slots, in a standalone machine's spec. Has no side effects.
 pub fn complete(backend: Backend, vm: &mut Vm) {
     driver(backend).complete(vm);
 }
 
-/// What would run a machine that stands alone.
+/// Returns the commands and requests that would launch a standalone machine.
 ///
 /// # Errors
-/// The backend has no such machines.
+/// Fails if the backend cannot run this machine.
 pub fn script(backend: Backend, vm: &Vm) -> Result<Script, MachineError> {
     driver(backend).script(vm)
 }
 
-/// What a machine's devices have moved since it booted; `None` where nobody counts.
+/// Returns a machine's I/O counters since boot, or `None` if the backend does not track them.
 pub async fn traffic(spec: &VmSpec) -> Option<Traffic> {
     driver(spec.backend).live()?.traffic(&spec.vm).await
 }
 
-/// Gives devices of a running machine the limits that they have in `spec`.
+/// Applies the limits in `spec` to the changed devices of a running machine.
 ///
 /// # Errors
-/// [`MachineError::Unable`], or it refuses.
+/// Returns [`MachineError::Unsupported`] if the backend cannot do this, or the VMM's error.
 pub async fn adjust(spec: &VmSpec, changed: &Changed) -> Result<(), MachineError> {
-    live(spec.backend, "change a machine that runs")?.adjust(&spec.vm, changed).await
+    live(spec.backend, "change a running machine")?.adjust(&spec.vm, changed).await
 }
 
-/// Writes down where a running machine is, and halts it for good. It is still to be ended; its next start goes on from there. `note` is
-/// called when it stands still, before anything counts. Whoever calls this holds [`crate::supervise::suspending`].
+/// Pauses a running machine and writes a snapshot, from which its next start resumes.
+///
+/// The caller must hold [`crate::supervise::suspend_lock`] and must stop the machine afterwards. `on_paused` runs after
+/// the machine has paused and before the snapshot takes effect.
 ///
 /// # Errors
-/// [`MachineError::Unable`], or it refuses. Then it goes on.
+/// Returns [`MachineError::Unsupported`] if the backend cannot do this, or the VMM's error. The machine keeps running.
 pub async fn suspend(spec: &VmSpec, note: Note<'_>) -> Result<(), MachineError> {
     live(spec.backend, "suspend a machine")?.suspend(&spec.vm, note).await
 }
 
-/// The place for one more device of a running machine.
+/// Returns a free slot for hotplugging a device.
 ///
 /// # Errors
-/// [`MachineError::Unable`], or it has no room.
+/// Fails if the backend does not support hotplug or all slots are in use.
 pub fn free_slot(spec: &VmSpec) -> Result<u8, MachineError> {
     plugs(spec.backend)?.free_slot(&spec.vm)
 }
 
-/// Plugs a device into a running machine, at the place that [`free_slot`] has given it.
-///
-/// # Errors
-/// [`MachineError::Unable`], or it refuses.
+/// Hotplugs a device into the slot that [`free_slot`] returned.
 pub async fn attach(spec: &VmSpec, device: &Device) -> Result<(), MachineError> {
     plugs(spec.backend)?.attach(&spec.vm, device).await
 }
 
-/// Takes a device out of a running machine, once the guest has let go of it.
-///
-/// # Errors
-/// As [`attach`].
+/// Hot-unplugs a device after the guest has released it.
 pub async fn detach(spec: &VmSpec, device: &Device) -> Result<(), MachineError> {
     plugs(spec.backend)?.detach(&spec.vm, device).await
 }
 
-/// Writes what a machine's screen shows to a file, as PNG.
-///
-/// # Errors
-/// As [`attach`].
+/// Saves a PNG screenshot of a machine's display to `file`.
 pub async fn screenshot(spec: &VmSpec, file: &Path) -> Result<(), MachineError> {
     plugs(spec.backend)?.screenshot(&spec.vm, file).await
 }
 
 fn plugs(backend: Backend) -> Result<&'static dyn Plugs, MachineError> {
     let plugs = driver(backend).live().and_then(Live::plugs);
-    plugs.ok_or(MachineError::Unable { backend, what: "change the devices of a machine that runs" })
+    plugs.ok_or(MachineError::Unable { backend, what: "change the devices of a running machine" })
 }
 
-/// Whether the next start of a machine goes on where it was.
+/// Returns whether the machine's next start will resume from a snapshot.
 pub fn is_suspended(spec: &VmSpec) -> bool {
     driver(spec.backend).live().is_some_and(|live| live.is_suspended(&spec.vm.dir))
 }
 
-/// Files in a machine's directory that say where a suspended one was.
+/// Returns the names of a backend's snapshot files, relative to the machine's directory.
 pub(crate) fn suspended_files(backend: Backend) -> &'static [&'static str] {
     driver(backend).live().map_or(&[], Live::suspended_files)
 }
@@ -221,23 +211,22 @@ fn live(backend: Backend, what: &'static str) -> Result<&'static dyn Live, Machi
     driver(backend).live().ok_or(MachineError::Unable { backend, what })
 }
 
-/// How long a node may take to start on a machine of this backend, whose instructions `accelerator` runs.
+/// Returns the startup timeouts for a node on the given backend and accelerator.
 pub fn patience(backend: Backend, accelerator: Option<Accelerator>) -> Patience {
-    // A spec of the first release names no accelerator, so its machine may be emulated.
+    // Specs written by the first release do not record an accelerator, so assume that the machine may be emulated.
     let is_unknown = backend == Backend::Qemu && accelerator.is_none();
     if is_unknown || accelerator == Some(Accelerator::Tcg) { EMULATED } else { profile(backend).patience }
 }
 
-/// Programs a backend runs on the host.
+/// Returns the host programs that a backend runs.
 pub fn tools(backend: Backend) -> &'static [Tool] {
     driver(backend).tools()
 }
 
-/// Whether each machine has its host's ends of all its interfaces in its cluster's network namespace; all machines are of one
-/// cluster. A namespace that somebody removed by hand, and that was made anew, has none.
+/// Returns, for each machine, whether the host side of all its NICs exists in the cluster's network namespace.
 ///
-/// # Errors
-/// The namespace cannot be looked at.
+/// All machines must belong to one cluster. The links are missing if the namespace was deleted manually and then
+/// recreated.
 pub fn linked(machines: &[&MachineSpec]) -> io::Result<Vec<bool>> {
     let Some(first) = machines.first() else { return Ok(Vec::new()) };
     let there: BTreeSet<String> = match netns::open(&first.netns) {
@@ -245,7 +234,7 @@ pub fn linked(machines: &[&MachineSpec]) -> io::Result<Vec<bool>> {
             let list = netlink::with(Some(ns.as_fd()), async |links: Links| links.list().await)?;
             list.into_iter().map(|(name, ..)| name).collect()
         }
-        // Without it there are no links.
+        // A missing namespace has no links.
         Err(e) if e.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
         Err(source) => return Err(source),
     };
@@ -256,22 +245,23 @@ pub fn linked(machines: &[&MachineSpec]) -> io::Result<Vec<bool>> {
     Ok(machines.iter().map(is_linked).collect())
 }
 
-/// The host's end of one of a machine's interfaces, in its cluster's network namespace.
+/// Returns the name of the host side of a machine's NIC, in the cluster's network namespace.
 pub fn device(machine: &MachineSpec, nic: usize) -> String {
     link_name(driver(machine.backend).link_kind(), &machine.name, nic)
 }
 
-/// A backend and the reason for it.
+/// The backend that `auto` selected, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice {
-    /// The backend.
     pub backend: Backend,
-    /// The reason, a sentence fragment for people.
+    /// A human-readable explanation.
     pub why: String,
 }
 
-/// What `auto` means: of the backends that work here one with KVM, else one on the host's own kernel, else one that
-/// emulates. Where none works, the one that asks least of a host. Pure.
+/// Selects a backend for `auto`. Has no side effects.
+///
+/// Among the backends that work on this host, prefers KVM, then the host's own kernel, then emulation. If none works,
+/// returns the backend with the fewest requirements.
 pub fn choose(host: &HostFacts) -> Choice {
     let mut backends: Vec<Backend> = ALL.iter().copied().filter(|b| driver(*b).is_automatic()).collect();
     backends.sort_by_key(|b| match accelerator(*b, host) {
@@ -284,10 +274,10 @@ pub fn choose(host: &HostFacts) -> Choice {
     let backend = backends[at];
     let mut why = match (host.kvm_works(), &host.cpu_virtualisation) {
         (true, flag) => {
-            format!("/dev/kvm opens and the processor has {}", flag.as_deref().unwrap_or_default())
+            format!("/dev/kvm is accessible and the CPU supports {}", flag.as_deref().unwrap_or_default())
         }
-        (false, Some(_)) => "/dev/kvm does not open".to_owned(),
-        (false, None) => "KVM cannot work (the processor shows neither vmx nor svm)".to_owned(),
+        (false, Some(_)) => "cannot open /dev/kvm".to_owned(),
+        (false, None) => "KVM is unavailable (the CPU supports neither vmx nor svm)".to_owned(),
     };
     for passed_over in &backends[..at] {
         why.push_str(&format!("; {passed_over} does not work: {}", obstacles(*passed_over, host).join(", ")));
@@ -295,7 +285,7 @@ pub fn choose(host: &HostFacts) -> Choice {
     match accelerator(backend, host) {
         Some(Accelerator::Kvm) => {}
         None => why.push_str(&format!("; {backend} machines run on this host's kernel")),
-        Some(Accelerator::Tcg) => why.push_str(&format!("; so {backend} emulates, which is slow")),
+        Some(Accelerator::Tcg) => why.push_str(&format!("; {backend} will use emulation, which is slow")),
     }
     Choice { backend, why }
 }
@@ -307,7 +297,7 @@ pub(crate) mod tests {
     use std::path::PathBuf;
     use stead_model::Bytes;
 
-    /// A host on which all is well.
+    /// Returns the facts of a host that meets every requirement.
     pub(crate) fn well() -> HostFacts {
         HostFacts {
             ipv6: true,
@@ -344,7 +334,7 @@ pub(crate) mod tests {
     #[test]
     fn kvm_then_namespaces_then_emulation() {
         assert_eq!(choose(&well()).backend, Backend::Qemu);
-        // The device opens and the processor has nothing: never KVM.
+        // KVM is never used without CPU support, even if the device opens.
         let no_flags = HostFacts { cpu_virtualisation: None, ..well() };
         let choice = choose(&no_flags);
         assert_eq!(choice.backend, Backend::Namespace);
@@ -361,7 +351,7 @@ pub(crate) mod tests {
         let user = HostFacts { root: false, ..no_flags };
         let choice = choose(&user);
         assert_eq!(choice.backend, Backend::Qemu);
-        assert!(choice.why.contains("does not run as root") && choice.why.contains("slow"), "{}", choice.why);
+        assert!(choice.why.contains("not running as root") && choice.why.contains("slow"), "{}", choice.why);
     }
 
     #[test]

@@ -1,7 +1,6 @@
-//! What this host is and has.
+//! Facts about the host's kernel, devices, programs and resources.
 //!
-//! Owns the facts; [`observe`] looks, and changes nothing. Does not own what follows from them: that is for
-//! [`crate::backend`] and [`crate::doctor`].
+//! [`observe`] collects them without changing anything. [`crate::backend`] and [`crate::doctor`] draw the conclusions.
 
 mod observe;
 mod room;
@@ -17,104 +16,101 @@ use std::{
 };
 use stead_model::Bytes;
 
-/// Facts about the host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct HostFacts {
-    /// Whether this process is root.
+    /// Whether this process runs as root.
     pub root: bool,
-    /// `uname -r`.
+    /// The kernel release, as printed by `uname -r`.
     pub kernel: String,
-    /// The programs that were looked for, by name, with where they are.
+    /// The path of each program that was searched for, or `None` if it is not installed.
     pub tools: BTreeMap<String, Option<PathBuf>>,
-    /// Version of Go, when it was asked for, is installed and answers.
+    /// The installed Go version. Only `stead doctor` collects it.
     pub go: Option<String>,
-    /// What programs of backends say of themselves, by name, when they were asked.
+    /// The versions and missing features of backend programs, by name. Only `stead doctor` collects them.
     pub probed: BTreeMap<&'static str, Probed>,
-    /// The processor's flag for virtualisation, `vmx` or `svm`; absent when it offers none.
+    /// The CPU's virtualisation flag (`vmx` or `svm`), if it has one.
     pub cpu_virtualisation: Option<String>,
-    /// `/dev/kvm`.
+    /// The state of `/dev/kvm`.
     pub kvm: Device,
-    /// What this host's KVM lacks of what Firecracker insists on.
+    /// The KVM capabilities that Firecracker requires but this host lacks.
     pub kvm_lacks: Vec<&'static str>,
-    /// `/dev/net/tun`.
+    /// The state of `/dev/net/tun`.
     pub tun: Device,
-    /// `/dev/loop-control`.
+    /// The state of `/dev/loop-control`.
     pub loop_control: Device,
-    /// Namespaces the kernel has: `mnt`, `pid`, `net`, …
+    /// The namespace types that the kernel supports, such as `mnt`, `pid` and `net`.
     pub namespaces: BTreeSet<String>,
-    /// Filesystems the kernel has, or has a module for.
+    /// The filesystems that are built into the kernel or available as modules.
     pub filesystems: BTreeSet<String>,
-    /// Version and controllers of the cgroups.
     pub cgroups: CgroupFacts,
-    /// Whether the kernel has IPv6; it has none when it was booted with `ipv6.disable=1`.
+    /// Whether the kernel supports IPv6. It does not if it was booted with `ipv6.disable=1`.
     pub ipv6: bool,
     /// Whether root has ranges in /etc/subuid and /etc/subgid.
     pub subids: bool,
-    /// How many more system containers the kernel's limits for one user allow ([`containers`]). Only the doctor looks for it.
+    /// How many more system containers the kernel's per-user limits allow ([`containers`]). Only `stead doctor`
+    /// collects it.
     pub containers: u64,
-    /// Memory of the host (or of the cgroup this runs in).
+    /// The total memory of the host, or this process's cgroup limit if that is lower.
     pub memory: Bytes,
-    /// How much of it is free for machines.
+    /// The memory available for machines.
     pub memory_available: Bytes,
-    /// Free space where images and machines are kept.
+    /// The free space on the filesystem that holds images and machines.
     pub disk_free: Bytes,
-    /// The directory that was measured.
+    /// The directory in which free space was measured.
     pub disk_at: PathBuf,
 }
 
-/// What a backend's program says of itself.
+/// The result of querying a backend's program.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Probed {
-    /// Its version, e.g. `7.2.19`.
+    /// The program's version, such as `7.2.19`.
     pub version: String,
-    /// What machines need and it does not have, as fragments for people.
+    /// A message for each feature that machines need but the program lacks.
     pub lacks: Vec<String>,
 }
 
-/// State of a device node.
+/// Whether a device node can be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Device {
-    /// It is not there.
+    /// The node does not exist.
     #[default]
     Missing,
-    /// It is there, and cannot be opened.
+    /// The node exists but cannot be opened.
     Refused,
-    /// It can be opened.
     Opens,
 }
 
-/// What cgroups a host has.
+/// The cgroup versions and controllers available on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct CgroupFacts {
-    /// The unified hierarchy is mounted.
+    /// Whether the unified (v2) hierarchy is mounted.
     pub v2: bool,
-    /// Hierarchies of version 1 are mounted.
+    /// Whether any v1 hierarchy is mounted.
     pub v1: bool,
-    /// Controllers in either.
+    /// The controllers available in any hierarchy.
     pub controllers: BTreeSet<String>,
 }
 
-/// A program of the host, and where it comes from.
+/// A host program that Stead runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tool {
-    /// Its name.
     pub name: &'static str,
-    /// The Debian package that it comes with, if there is one.
+    /// The Debian package that provides the program, if any.
     pub package: Option<&'static str>,
 }
 
 impl Tool {
-    /// How to get it, as a fragment for people.
+    /// Returns advice on how to install the program.
     pub(crate) fn source(&self) -> String {
         match self.package {
-            Some(package) => format!("it comes with the package {package}"),
-            None => "Debian has no package of it: put a release of its project on the search path".to_owned(),
+            Some(package) => format!("it is provided by the package {package}"),
+            None => "it has no Debian package, so download an upstream release and add it to PATH".to_owned(),
         }
     }
 }
 
-/// What Firecracker insists on, with the numbers of linux/kvm.h. KVM inside of some machines has not all of it.
+/// The KVM capabilities that Firecracker requires, with their numbers from linux/kvm.h. Nested KVM may lack some.
 pub(crate) const KVM_CAPABILITIES: [(&str, usize); 14] = [
     ("KVM_CAP_IRQCHIP", 0),
     ("KVM_CAP_USER_MEMORY", 3),
@@ -132,16 +128,16 @@ pub(crate) const KVM_CAPABILITIES: [(&str, usize); 14] = [
     ("KVM_CAP_XCRS", 56),
 ];
 
-/// Namespaces a node on the host's own kernel has.
+/// The namespace types that the namespace backend requires.
 pub(crate) const NAMESPACES: [&str; 6] = ["cgroup", "ipc", "mnt", "net", "pid", "uts"];
 
 impl HostFacts {
-    /// Whether KVM really works. That `/dev/kvm` opens proves nothing: on some hosts the processor then never runs the
-    /// machine.
+    /// Returns whether KVM can run guests. Opening `/dev/kvm` is not enough: on some hosts it opens, but the CPU lacks
+    /// virtualisation and guests never run.
     pub fn kvm_works(&self) -> bool {
         self.kvm == Device::Opens && self.cpu_virtualisation.is_some()
     }
-    /// Whether a program that was looked for is installed.
+    /// Returns whether a program was searched for and found.
     pub fn has(&self, tool: &str) -> bool {
         self.tools.get(tool).is_some_and(Option::is_some)
     }

@@ -1,4 +1,4 @@
-//! Looking at the host. Reads, opens and closes; changes nothing.
+//! Collects host facts from /proc, /sys and /dev without changing anything.
 
 use super::{CgroupFacts, Device, HostFacts, KVM_CAPABILITIES};
 use crate::sys;
@@ -18,11 +18,11 @@ use stead_os::{
     mountinfo::{self, Mount},
 };
 
-/// It answers in milliseconds; one that hangs is as good as none.
+/// Go normally responds in milliseconds. If it hangs, it is treated as not installed.
 const GO_PATIENCE: Duration = Duration::from_secs(20);
 
-/// Looks at the host, and looks for these programs. `state_dir` is where images and machines are kept; of one that does not exist
-/// the nearest parent is measured.
+/// Collects host facts and searches for `programs`. Free space is measured at `state_dir`, or at its nearest existing
+/// parent.
 pub fn observe(state_dir: &Path, programs: impl IntoIterator<Item = &'static str>) -> HostFacts {
     let kernel = rustix::system::uname().release().to_string_lossy().into_owned();
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
@@ -74,16 +74,16 @@ fn kvm_lacks() -> Vec<&'static str> {
     KVM_CAPABILITIES.iter().filter(|(_, number)| lacks(*number)).map(|(name, _)| *name).collect()
 }
 
-/// The version of Go, which takes longer to ask than all the rest.
+/// Returns the installed Go version. This takes longer than collecting all the other facts.
 pub(crate) fn go_version() -> Option<String> {
-    // Its own distribution is unpacked there, which few search paths name.
+    // The official Go distribution installs to /usr/local/go, which is often not in PATH.
     let path = command::find("go").or_else(|| command::find("/usr/local/go/bin/go"))?;
     let ask = Program::new(path).args(["env", "GOVERSION"]).inherit_env().env("GOTOOLCHAIN", "local");
     let answer = ask.timeout(GO_PATIENCE).run().ok()?;
     Some(answer.text().trim().to_owned()).filter(|v| !v.is_empty())
 }
 
-/// The processor's flag for virtualisation out of /proc/cpuinfo's text.
+/// Extracts the CPU's virtualisation flag from the contents of /proc/cpuinfo.
 fn virtualisation(cpuinfo: &str) -> Option<String> {
     let flags = cpuinfo.lines().find(|l| l.starts_with("flags"))?.split_once(':')?.1;
     flags.split_whitespace().find(|f| ["vmx", "svm"].contains(f)).map(str::to_owned)
@@ -94,7 +94,7 @@ fn names(dir: &str) -> BTreeSet<String> {
     entries.filter_map(|e| Some(e.ok()?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-/// Filesystems in the kernel, and those it has a module for.
+/// Returns the filesystems that are built into the kernel or available as modules.
 fn filesystems(kernel: &str) -> BTreeSet<String> {
     let text = fs::read_to_string("/proc/filesystems").unwrap_or_default();
     let mut found: BTreeSet<String> =
@@ -132,14 +132,14 @@ fn has_range(text: &str) -> bool {
     text.lines().any(|l| l.starts_with("root:") || l.starts_with("0:"))
 }
 
-/// A value of /proc/meminfo, which counts in KiB.
+/// Extracts a value from /proc/meminfo, converting it from KiB.
 fn mem(meminfo: &str, key: &str) -> Bytes {
     let value =
         meminfo.lines().find_map(|l| l.strip_prefix(key)?.strip_prefix(':')?.split_whitespace().next());
     Bytes(value.and_then(|v| v.parse::<u64>().ok()).unwrap_or(0) << 10)
 }
 
-/// The least limit of the cgroups that this process is in.
+/// Returns the lowest memory limit among this process's cgroups.
 fn memory_limit(mounts: &[Mount]) -> Option<Bytes> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let files = memory_limit_files(&groups, mounts);

@@ -1,19 +1,20 @@
-//! How many more system containers the kernel's limits for one user allow.
+//! Estimates how many more system containers fit within the kernel's per-user limits on keys and inotify instances.
 //!
-//! Owns the limits and what is in use of them. Engines give all unprivileged containers of a host the same users, so the containers share
-//! one quota of keys. Their inotify instances also count against root, who made their user namespaces: they share that limit with the
-//! host's own services.
+//! Engines map all unprivileged containers on a host to the same user IDs, so the containers share one key quota. Their
+//! inotify instances also count against root, which created their user namespaces, so they share that limit with the
+//! host's services.
 
 use std::fs;
 
-/// The inotify instances of a Debian 12 (measured): five of systemd, and one each of udevd, resolved, logind and dbus.
+/// The measured inotify instances of a Debian 12 container: five for systemd and one each for udevd, resolved, logind
+/// and dbus.
 const INOTIFY_EACH: u64 = 9;
-/// Its keys (measured).
+/// The measured number of keys in a Debian 12 container.
 const KEYS_EACH: u64 = 16;
-/// The first user that is not one of the host's own.
+/// The first user ID above the host's own users.
 const SUBORDINATE: u64 = 65_536;
 
-/// How many more system containers start on this host's kernel, in its own containers or in those of namespace machines.
+/// Returns how many more system containers can start on this kernel, whether on the host or inside namespace machines.
 pub fn containers() -> u64 {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let limit = |path| read(path).trim().parse().unwrap_or(u64::MAX);
@@ -23,13 +24,13 @@ pub fn containers() -> u64 {
     )
 }
 
-/// From the limit and the use of both.
+/// Computes the remaining capacity from the (limit, used) pair of each resource.
 fn room(inotify: (u64, u64), keys: (u64, u64)) -> u64 {
     let fit = |(limit, used): (u64, u64), each| limit.saturating_sub(used) / each;
     fit(inotify, INOTIFY_EACH).min(fit(keys, KEYS_EACH))
 }
 
-/// The inotify instances of all processes that this one may look at. The kernel shows no count.
+/// Counts the inotify instances of all visible processes. The kernel does not report a total.
 fn inotify_instances() -> u64 {
     let entries = |path| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
     let is_process = |path: &std::path::PathBuf| {
@@ -40,7 +41,8 @@ fn inotify_instances() -> u64 {
         as u64
 }
 
-/// The most keys that one user of containers has, from `/proc/key-users`: `UID: USAGE KEYS/INSTANTIATED COUNTED/LIMIT BYTES/LIMIT`.
+/// Returns the highest key count of any container user. Lines of `/proc/key-users` have the form `UID: USAGE
+/// KEYS/INSTANTIATED COUNTED/LIMIT BYTES/LIMIT`.
 fn keys(key_users: &str) -> u64 {
     let counted = |line: &str| {
         let (user, rest) = line.split_once(':')?;

@@ -1,6 +1,6 @@
-//! What is answered at the address: Firecracker's metadata service, version 2, which speaks as EC2's does.
+//! The HTTP API of the metadata service. It matches version 2 of Firecracker's MMDS, which follows EC2's IMDSv2.
 //!
-//! Pure, but for the time. Shapes and texts are those of its documentation (`docs/mmds/mmds-user-guide.md`).
+//! The responses follow Firecracker's `docs/mmds/mmds-user-guide.md`. This module does no network I/O.
 
 use serde_json::{Map, Value};
 use std::{
@@ -8,25 +8,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Where it listens.
 pub(super) const PORT: u16 = 80;
-/// The longest life of a token: six hours.
+/// The maximum token lifetime in seconds (six hours).
 const LONGEST: u64 = 21_600;
-/// Tokens that are valid at once; the oldest goes first.
+/// The maximum number of valid tokens. The oldest is evicted first.
 const TOKENS: usize = 64;
-/// The headers that name a token's life, and a token.
+/// The accepted header names for a token's lifetime and for the token itself.
 const TTL: [&str; 2] = ["x-metadata-token-ttl-seconds", "x-aws-ec2-metadata-token-ttl-seconds"];
 const TOKEN: [&str; 2] = ["x-metadata-token", "x-aws-ec2-metadata-token"];
 
-/// A number that nobody can guess.
+/// Returns a cryptographically random number.
 pub(super) fn random() -> u64 {
     let mut bytes = [0; 8];
-    // It fails only for sizes that are interrupted.
+    // Requests of this size are never interrupted.
     let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
     u64::from_ne_bytes(bytes)
 }
 
-/// The data, and who may ask for them.
+/// The metadata and the session tokens that grant access to it.
 #[derive(Debug)]
 pub struct Service {
     data: Value,
@@ -44,19 +43,20 @@ fn say(status: &'static str, body: impl Into<String>) -> Answer {
 }
 
 impl Service {
-    /// One with this data, an object.
+    /// Creates a service for `data`, which must be a JSON object.
     pub fn new(data: Value) -> Self {
         Self { data, tokens: Vec::new() }
     }
 
-    /// The answer to a request, or `None` while its end has not arrived. After it the connection is closed.
+    /// Returns the response to a request, or `None` if the request is incomplete and shorter than `max_bytes`. Close
+    /// the connection after sending the response.
     pub fn answer(&mut self, request: &[u8], longest: usize) -> Option<Vec<u8>> {
         let mut headers = [httparse::EMPTY_HEADER; 64];
         let mut parsed = httparse::Request::new(&mut headers);
         let answer = match parsed.parse(request) {
             Ok(httparse::Status::Complete(_)) => self.respond(&parsed, Instant::now()),
             Ok(httparse::Status::Partial) if request.len() < longest => return None,
-            _ => say("400 Bad Request", "This is no request that can be understood."),
+            _ => say("400 Bad Request", "Malformed request."),
         };
         let Answer { status, headers, body } = answer;
         let length = body.len();
@@ -72,9 +72,9 @@ impl Service {
                 headers.find(|header| names.iter().any(|name| header.name.eq_ignore_ascii_case(name)))?;
             std::str::from_utf8(found.value).ok().map(str::trim)
         };
-        // Whoever makes a proxy ask must not be told.
+        // Reject proxied requests, which could come from server-side request forgery.
         if header(["x-forwarded-for"; 2]).is_some() {
-            return say("403 Forbidden", "Requests through proxies are not answered.");
+            return say("403 Forbidden", "Proxied requests are not allowed.");
         }
         let path = request.path.unwrap_or("/").split('?').next().unwrap_or("/");
         match request.method {
@@ -146,7 +146,7 @@ impl Service {
     }
 }
 
-/// The keys of an object, a line each; those of others end in a slash.
+/// Lists an object's keys, one per line. Keys of nested objects end with a slash.
 fn listed(map: &Map<String, Value>) -> String {
     let key = |(key, value): (&String, &Value)| format!("{key}{}", if value.is_object() { "/" } else { "" });
     map.iter().map(key).collect::<Vec<_>>().join("\n")

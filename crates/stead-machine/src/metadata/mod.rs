@@ -1,6 +1,7 @@
-//! A machine's metadata at 169.254.169.254, where programs of clouds look for them: for backends that have no such address themselves.
+//! Serves a machine's metadata at 169.254.169.254, the standard cloud metadata address, for backends that have no such
+//! service.
 //!
-//! Owns the address: a small TCP/IP stack between the machine's interface and its network, on which nothing but [`http`] listens.
+//! A small TCP/IP stack sits between the machine's NIC and its network, and runs only the [`http`] server.
 
 pub(crate) mod http;
 
@@ -15,47 +16,46 @@ use smoltcp::{
 use std::{collections::VecDeque, fs, io, net::Ipv4Addr, path::Path, time::Duration};
 use tokio::{sync::mpsc, time::timeout};
 
-/// The address, the same in all clouds.
 pub(crate) const ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
-/// The hardware address behind it, as Firecracker's.
+/// The service's MAC address, the same as in Firecracker.
 const MAC: [u8; 6] = [0x06, 0x01, 0x23, 0x45, 0x67, 0x01];
-/// Connections at once; more are refused.
+/// The limit on concurrent connections. Further connections are refused.
 const CONNECTIONS: usize = 16;
-/// A request without a body, bytes.
+/// The size limit of a request's headers, in bytes.
 const REQUEST_BYTES: usize = 8 << 10;
-/// What is on its way to the machine at once, bytes.
+/// The size of each connection's send buffer, in bytes.
 const SEND_BYTES: usize = 16 << 10;
-/// The largest frame, with its header.
+/// The maximum frame size, including the Ethernet header.
 const FRAME_BYTES: usize = 1514;
-/// How long a connection may be silent.
 const SILENCE: smoltcp::time::Duration = smoltcp::time::Duration::from_secs(10);
-/// The longest pause between two looks at the connections.
+/// The longest time between two polls of the TCP stack.
 const PAUSE: Duration = Duration::from_secs(3600);
 
-/// Whether a frame of the machine is for this address: a packet to it, or the question who has it.
+/// Returns whether a frame from the machine is for the metadata service: an IP packet to its address, or an ARP request
+/// for it.
 pub(crate) fn is_question(frame: &[u8]) -> bool {
     let wanted = match frame.get(12..14) {
-        // Its destination is after 16 bytes of the header (RFC 791).
+        // The destination address is at offset 16 of the IP header (RFC 791).
         Some([0x08, 0x00]) => frame.get(30..34),
-        // Its target's address is after 24 bytes (RFC 826).
+        // The target address is at offset 24 of the ARP packet (RFC 826).
         Some([0x08, 0x06]) => frame.get(38..42),
         _ => None,
     };
     wanted == Some(&ADDRESS.octets())
 }
 
-/// What a machine is told.
+/// A machine's metadata service.
 #[derive(Debug)]
 pub(crate) struct Metadata(http::Service);
 
 impl Metadata {
-    /// Reads them.
+    /// Loads the metadata from a JSON file.
     pub(crate) fn read(path: &Path) -> io::Result<Self> {
         let data: Value = serde_json::from_slice(&fs::read(path)?)?;
         Ok(Self(http::Service::new(data)))
     }
 
-    /// Answers frames until nobody sends any more.
+    /// Handles incoming frames until the `incoming` channel is closed.
     pub(crate) async fn serve(
         mut self,
         mut questions: mpsc::Receiver<Vec<u8>>,
@@ -65,9 +65,9 @@ impl Metadata {
         let mut config = Config::new(EthernetAddress(MAC).into());
         config.random_seed = http::random();
         let mut interface = Interface::new(config, &mut card, Instant::now());
-        // The machine may have any address: all are neighbours.
+        // The machine may have any address, so treat all addresses as on-link.
         interface.update_ip_addrs(|own| {
-            // There is room for one.
+            // The address list is empty, so this cannot fail.
             let _ = own.push(IpCidr::new(ADDRESS.into(), 0));
         });
         let mut sockets = SocketSet::new(Vec::new());
@@ -80,14 +80,14 @@ impl Metadata {
             }
             interface.poll(Instant::now(), &mut card, &mut sockets);
             for frame in card.out.drain(..) {
-                // What does not fit is sent again.
+                // If the queue is full, TCP retransmits the frame.
                 let _ = answers.try_send(frame);
             }
             let pause = interface.poll_delay(Instant::now(), &sockets).map_or(PAUSE, Into::into);
             match timeout(pause.min(PAUSE), questions.recv()).await {
                 Ok(None) => return,
                 Ok(Some(mut frame)) => {
-                    // It may have been sent to a gateway.
+                    // The machine may have addressed the frame to its gateway's MAC address.
                     if frame[0] & 1 == 0 {
                         frame[..6].copy_from_slice(&MAC);
                     }
@@ -106,12 +106,12 @@ fn socket() -> Socket<'static> {
     socket
 }
 
-/// One connection after the other.
+/// A connection slot, reused for successive connections.
 #[derive(Debug)]
 struct Connection {
     handle: SocketHandle,
     request: Vec<u8>,
-    /// What is left of the answer.
+    /// The unsent part of the response.
     answer: Option<VecDeque<u8>>,
 }
 
@@ -122,12 +122,12 @@ impl Connection {
 
     fn go_on(&mut self, socket: &mut Socket<'static>, service: &mut http::Service) {
         if socket.state() == State::TimeWait {
-            // Nobody else would be answered for ten seconds.
+            // Skip TIME-WAIT, which would block this slot for ten seconds.
             *socket = self::socket();
         }
         if socket.state() == State::Closed {
             (self.request, self.answer) = (Vec::new(), None);
-            // The port is not 0.
+            // Listening fails only on port 0.
             let _ = socket.listen(http::PORT);
             return;
         }
@@ -136,7 +136,7 @@ impl Connection {
             self.answer = service.answer(&self.request, REQUEST_BYTES).map(Into::into);
         }
         let Some(answer) = &mut self.answer else {
-            // Its other end has said all that it has to say.
+            // The client closed its side without completing a request.
             if socket.state() == State::CloseWait {
                 socket.close();
             }
@@ -154,7 +154,7 @@ impl Connection {
     }
 }
 
-/// The stack's network card.
+/// A smoltcp device backed by in-memory frame queues.
 #[derive(Debug, Default)]
 struct Card {
     arrived: VecDeque<Vec<u8>>,
@@ -203,7 +203,7 @@ mod tests {
     use serde_json::json;
     use smoltcp::{iface::SocketSet as Set, wire::IpAddress};
 
-    /// A machine's own stack, which asks as one behind a gateway does.
+    /// Uses a second smoltcp stack as the machine's side of the connection.
     #[tokio::test(flavor = "current_thread")]
     async fn a_machine_is_answered_again_and_again() {
         let (questions, asked) = mpsc::channel(64);

@@ -1,7 +1,8 @@
-//! The configuration dnsmasq runs with, as text made from the network's spec, and its arguments.
+//! Generates dnsmasq's configuration and arguments from a network's spec, including the DHCP ranges and DNS names. The
+//! network's supervisor runs the process.
 //!
-//! Owns the ranges of leases and the names. Does not own the process. Paths are arguments: in the text, `#`, quotes and line
-//! ends of a directory's name would have a meaning.
+//! Paths are passed as arguments, because `#`, quotes and newlines in a directory name would be interpreted in the
+//! configuration file.
 
 use super::{BridgeSpec, HostNetworkSpec};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -12,17 +13,19 @@ use std::{
     path::Path,
 };
 
-/// How long an address is leased: instances come and go, and the range is small.
+/// The DHCP lease time. It is short because instances are created and deleted often and the range is small.
 const LEASE: &str = "1h";
-/// Host parts left free after the last node, for nodes to come.
+/// The number of addresses left free after the last node, for future nodes.
 const NODE_MARGIN: u32 = 50;
-/// Where leases begin in a prefix that has room for it, so that a few more nodes do not move the range.
+/// The default offset of the DHCP range in a prefix, so that adding a few nodes does not move the range.
 const USUAL_START: u32 = 100;
-/// The most leases in one prefix.
+/// The maximum size of a DHCP range.
 const MAX_LEASES: u32 = 4096;
 
-/// The configuration; `None` without bridges. Every bridge gets DNS, so that nodes know each other by name; those that want
-/// it also get DHCP. `upstream` is asked for other names.
+/// Returns dnsmasq's configuration, or `None` if the network has no bridges.
+///
+/// Every bridge gets DNS, so that nodes can resolve each other, and DHCP if it is enabled. Other names are forwarded to
+/// `upstream`.
 pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Option<String> {
     let bridges = &spec.bridges;
     if bridges.is_empty() {
@@ -34,18 +37,18 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
     };
     let domain = &spec.cluster;
     for line in [
-        // Nothing of the host's own configuration.
+        // Ignore the host's configuration.
         "no-hosts",
         "no-resolv",
         "no-poll",
         "pid-file=",
         "log-facility=-",
-        // Changing user or group would clear the tie by which it dies with its supervisor (PR_SET_PDEATHSIG in prctl(2)).
+        // Changing user or group would clear the parent-death signal (PR_SET_PDEATHSIG in prctl(2)).
         "user=root",
         "group=root",
         "bind-dynamic",
         "except-interface=lo",
-        // Nobody else uses the range: a lease needs no probe.
+        // The range is used only by dnsmasq, so leases need no ping check.
         "no-ping",
         "dhcp-authoritative",
         "dhcp-rapid-commit",
@@ -61,7 +64,7 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
         Some(server) => say(format!("server={}#{}", server.ip(), server.port())),
         None => say(format!("local=/{domain}/")),
     }
-    // A machine on several networks has one default route: by the first network with NAT, else by the first.
+    // A machine on several networks gets one default route: via the first network with NAT, or else the first network.
     let way_out = bridges.iter().position(|b| b.dhcp && b.nat).or(bridges.iter().position(|b| b.dhcp));
     for (i, bridge) in bridges.iter().enumerate() {
         let name = &bridge.name;
@@ -81,8 +84,8 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
                 }
                 IpNet::V6(net) => {
                     let (start, end) = range_v6(*net);
-                    // Stateful DHCPv6 for those that ask; the others make themselves an address, and dnsmasq finds
-                    // it and gives it the name of their DHCPv4 lease.
+                    // Offer stateful DHCPv6 to clients that request it. Others use SLAAC, and dnsmasq names their
+                    // addresses after their DHCPv4 leases.
                     say("enable-ra".to_owned());
                     say(format!("dhcp-range=set:{name},{start},{end},slaac,ra-names,64,{LEASE}"));
                     let lifetime = if Some(i) == way_out { ",10,1800" } else { ",10,0" };
@@ -100,7 +103,8 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
             let v4 = host.addresses.iter().find(|a| a.is_ipv4());
             let v6 = host.addresses.iter().find(|a| a.is_ipv6());
             let addresses: String = [v4, v6].iter().flatten().map(|a| format!(",{a}")).collect();
-            // The plain name is the node's address on its first network; its others have the network's name in them.
+            // A node's plain name resolves to its first network. Names for its other networks include the network's
+            // name.
             let known = bridges[..i].iter().any(|b| b.hosts.iter().any(|h| h.name == host.name));
             let names = if known {
                 format!("{}.{name}.{domain}", host.name)
@@ -110,7 +114,7 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
             if !addresses.is_empty() {
                 say(format!("host-record={names}{addresses}"));
                 if upstream.is_some() && !known {
-                    // Only the nodes' names, not the whole domain: it may be one of the outside, as `dev` is.
+                    // Claim only the nodes' names, because the domain may also be a public one, such as `dev`.
                     say(format!("local=/{}.{domain}/", host.name));
                 }
                 let v4 = v4.map(|a| format!(",{a}")).unwrap_or_default();
@@ -124,8 +128,9 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
     Some(c)
 }
 
-/// Its arguments, with the configuration in this file. Leases are kept over restarts. In a user's session nobody can change groups,
-/// not even to one's own, and only that mode does not try.
+/// Returns dnsmasq's arguments. Leases persist across restarts.
+///
+/// A rootless session cannot change groups at all, and `--no-daemon` is the only mode in which dnsmasq does not try to.
 pub(crate) fn arguments(spec: &HostNetworkSpec, config: &Path, in_session: bool) -> [OsString; 3] {
     let option = |name: &str, path: &Path| {
         let mut option = OsString::from(name);
@@ -139,8 +144,10 @@ pub(crate) fn arguments(spec: &HostNetworkSpec, config: &Path, in_session: bool)
     ]
 }
 
-/// The range of leases in an IPv4 prefix; `None` if no address is free. It is in the stretch between fixed addresses that
-/// gives most leases, and leaves the beginning of the stretch, at most half of it, to nodes that are added later.
+/// Returns the DHCP range in an IPv4 prefix, or `None` if no address is free.
+///
+/// The range lies in the gap between fixed addresses that yields the most leases. Up to the first half of that gap is
+/// left for future nodes.
 fn range_v4(net: Ipv4Net, bridge: &BridgeSpec) -> Option<(Ipv4Addr, Ipv4Addr)> {
     let network = u32::from(net.network());
     let fixed = bridge.hosts.iter().flat_map(|h| &h.addresses);
@@ -165,12 +172,12 @@ fn range_v4(net: Ipv4Net, bridge: &BridgeSpec) -> Option<(Ipv4Addr, Ipv4Addr)> {
         let start = wanted.min(before + 1 + free / 2);
         Some((start, (before + free).min(start.saturating_add(MAX_LEASES - 1))))
     });
-    // Of equally long ranges the first.
+    // Among ranges of equal size, pick the first.
     let (start, end) = ranges.max_by_key(|(start, end)| (end - start, u32::MAX - start))?;
     Some((start.into(), end.into()))
 }
 
-/// The range of leases in an IPv6 prefix: `::1:0` to `::1:ffff`. Nodes are below, numbered from 2.
+/// Returns the DHCP range in an IPv6 prefix: `::1:0` to `::1:ffff`. Node addresses lie below it, starting at `::2`.
 fn range_v6(net: Ipv6Net) -> (Ipv6Addr, Ipv6Addr) {
     let network = u128::from(net.network());
     ((network | 0x1_0000).into(), (network | 0x1_ffff).into())
@@ -248,7 +255,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever addresses are fixed, the range has none of them and at least half of the largest free stretch.
+        /// For any fixed addresses, the range excludes all of them and covers at least half of the largest gap.
         #[test]
         fn fixed_addresses_leave_half_of_the_largest_stretch(
             prefix in 16u8..=32,

@@ -1,7 +1,6 @@
-//! Published ports: listening in the host's network namespace, connecting inside the cluster's.
+//! Port forwarding for published ports: listens in the host's network namespace and connects inside the cluster's.
 //!
-//! Owns the listeners and the connections through them, and which of several targets a connection goes to. Does not own
-//! which ports are published.
+//! A port can have several targets, with failover between them. The network's spec decides which ports are published.
 
 use crate::{files, netns, network::PublishTarget};
 use rustix::net::sockopt;
@@ -25,17 +24,17 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// How long a connection may wait for a node that answers.
+/// The total time allowed for connecting to a node.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
-/// How long one of several is waited for: the kernel of a node that is there answers within milliseconds.
+/// The time allowed per target when there are several. A running node's kernel responds within milliseconds.
 const NEXT_PATIENCE: Duration = Duration::from_secs(1);
-/// When a node that may be replaced by another is asked whether it is still there, after a silence.
+/// The idle time after which TCP keepalive probes start, for ports with several targets.
 const SILENCE: Duration = Duration::from_secs(2);
-/// How often it is asked, a second apart, before its connections are given up.
+/// The number of unanswered keepalive probes, one second apart, after which a connection is closed.
 const SILENT_PROBES: u32 = 3;
-/// Connections through all published ports together; each takes two descriptors of the supervisor.
+/// The connection limit across all published ports. Each connection uses two of the supervisor's descriptors.
 const MAX_CONNECTIONS: usize = 400;
-/// Pause after a failed accept, e.g. when no descriptor is left.
+/// The delay after a failed accept, for example when descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 struct Accepted {
@@ -44,7 +43,7 @@ struct Accepted {
     _permit: OwnedSemaphorePermit,
 }
 
-/// The thread inside the cluster's network namespace through which connections are made.
+/// A thread inside the cluster's network namespace that makes the outgoing connections.
 #[derive(Debug, Clone)]
 pub(crate) struct Gate {
     accepted: mpsc::UnboundedSender<Accepted>,
@@ -57,17 +56,17 @@ impl std::fmt::Debug for Accepted {
     }
 }
 
-/// Where connections to a published port go: to one of its targets.
+/// The targets of a published port. Each connection goes to one of them.
 #[derive(Debug)]
 struct Aim {
     targets: Vec<SocketAddr>,
-    /// The one that answered last, by its index: it is tried first.
+    /// The index of the target to try first: the one that responded last.
     answers: AtomicUsize,
-    /// By what this host proves who it is.
+    /// The file with the client certificate, for targets that require mutual TLS.
     identity: Option<PathBuf>,
 }
 
-/// A connection to a node, encrypted or not.
+/// A plain or TLS connection to a node.
 trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
@@ -77,20 +76,20 @@ impl Aim {
         Arc::new(Self { targets, answers: AtomicUsize::new(0), identity: wish.identity.clone() })
     }
 
-    /// Reaches a target, and proves who we are if it asks for that.
+    /// Connects to a target, with mutual TLS if an identity is configured.
     async fn reach(&self) -> io::Result<Box<dyn Duplex>> {
         let connecting = tokio::time::timeout(CONNECT_PATIENCE, self.connect());
         let node = connecting.await.map_err(|_| io::ErrorKind::TimedOut)??;
-        // Small requests are sent at once.
+        // Disable Nagle's algorithm so that small requests are not delayed.
         let _ = node.set_nodelay(true);
         let Some(file) = &self.identity else { return Ok(Box::new(node)) };
-        // Read each time: it is renewed.
+        // Read the certificate for each connection, because it gets renewed.
         let identity: Identity = files::read_json(file).ok_or(io::ErrorKind::NotFound)?;
         let speaking = tokio::time::timeout(CONNECT_PATIENCE, tls::connect(&identity, node));
         Ok(Box::new(speaking.await.map_err(|_| io::ErrorKind::TimedOut)??))
     }
 
-    /// Connects to the first target that answers. One that did not is asked last by the next connections.
+    /// Connects to the first target that responds. Later connections try a failed target last.
     async fn connect(&self) -> io::Result<TcpStream> {
         let count = self.targets.len();
         if count == 1 {
@@ -122,7 +121,8 @@ async fn connect_to_node(target: SocketAddr) -> io::Result<TcpStream> {
     TcpStream::connect(target).await
 }
 
-/// A machine that was killed does not close its connections. Where another could answer, the client's end is closed soon.
+/// Enables TCP keepalive. A killed machine does not close its connections, and clients should fail over to another
+/// target quickly.
 fn notice_silence(node: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(node, SILENCE)?;
     sockopt::set_tcp_keepintvl(node, Duration::from_secs(1))?;
@@ -134,11 +134,11 @@ fn notice_silence(node: &TcpStream) -> io::Result<()> {
 }
 
 impl Gate {
-    /// Starts the thread; it ends when the last clone of the gate is gone.
+    /// Starts the thread, which exits when the last clone of this value is dropped.
     pub(crate) fn open(netns: OwnedFd) -> io::Result<Self> {
         let (accepted, mut arriving) = mpsc::unbounded_channel::<Accepted>();
         let (ready, is_ready) = std::sync::mpsc::channel();
-        thread::Builder::new().name("gate".to_owned()).spawn(move || {
+        thread::Builder::new().name("port-forward".to_owned()).spawn(move || {
             let runtime = netns::enter(netns.as_fd())
                 .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
             match runtime {
@@ -153,12 +153,12 @@ impl Gate {
                 }
             }
         })?;
-        is_ready.recv().map_err(|_| io::Error::other("the thread for published ports is gone"))??;
+        is_ready.recv().map_err(|_| io::Error::other("the port forwarding thread exited unexpectedly"))??;
         Ok(Self { accepted, room: Arc::new(Semaphore::new(MAX_CONNECTIONS)) })
     }
 }
 
-/// Connects and copies both ways. Each direction is closed by itself when its sender is done.
+/// Connects to a target and copies data in both directions. Each direction is closed independently.
 async fn carry(one: Accepted) {
     let go = async {
         one.client.set_nonblocking(true)?;
@@ -166,7 +166,8 @@ async fn carry(one: Accepted) {
         let mut node = match one.aim.reach().await {
             Ok(node) => node,
             Err(e) => {
-                // With a reset the client sees a refusal; an orderly end would look like an empty answer.
+                // Reset the connection so that the client sees a refusal. A clean close would look like an empty
+                // response.
                 let _ = client.set_zero_linger();
                 return Err(e);
             }
@@ -174,14 +175,14 @@ async fn carry(one: Accepted) {
         let _ = client.set_nodelay(true);
         tokio::io::copy_bidirectional(&mut client, &mut node).await
     };
-    // A broken connection concerns its two ends only.
+    // A broken connection affects only its two ends, so ignore the error.
     let _: io::Result<_> = go.await;
 }
 
-/// One published port.
+/// The listener for one published port.
 #[derive(Debug)]
 pub(crate) struct Forwarder {
-    /// The address it listens on, with the port resolved.
+    /// The bound address, with port 0 resolved to the actual port.
     pub listening: SocketAddr,
     publish: String,
     aim: watch::Sender<Arc<Aim>>,
@@ -189,7 +190,7 @@ pub(crate) struct Forwarder {
 }
 
 impl Forwarder {
-    /// Listens as published; with port 0 on the port it had `before`, if that is free.
+    /// Starts listening. For port 0, reuses the port in `before` if it is still free.
     pub(crate) async fn listen(
         gate: &Gate,
         wish: &PublishTarget,
@@ -209,18 +210,18 @@ impl Forwarder {
         Ok(Self { listening, publish: wish.publish.to_string(), aim, task })
     }
 
-    /// Whether it is the one for `wish`, as published.
+    /// Returns whether this forwarder was created for the same `publish` entry.
     pub(crate) fn is_for(&self, wish: &PublishTarget) -> bool {
         self.publish == wish.publish.to_string()
     }
 
-    /// Makes it the one for `wish`: new connections go to its targets.
+    /// Sends new connections to the targets of `published`.
     pub(crate) fn aim(&mut self, wish: &PublishTarget) {
         self.publish = wish.publish.to_string();
         self.aim.send_replace(Aim::of(wish));
     }
 
-    /// Stops listening; when this returns, the address is free. Connections stay.
+    /// Stops listening and waits until the address is free. Established connections stay open.
     pub(crate) async fn close(mut self) {
         self.task.abort();
         let _ = (&mut self.task).await;
@@ -254,7 +255,7 @@ mod tests {
 
     #[tokio::test]
     async fn connections_go_to_the_target_that_answers() {
-        // Ports on which nobody listens any more.
+        // Returns an address on which nothing is listening.
         let closed = async || TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let open = listener.local_addr().unwrap();

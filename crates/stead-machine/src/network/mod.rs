@@ -1,7 +1,7 @@
 //! A cluster's host network: one network namespace with bridges, dnsmasq, NAT and published ports.
 //!
-//! Owns the namespace `stead-<cluster>`, what is in it, and the one veth and nftables table on the host that lead out of
-//! it. Does not own the machines' interfaces: each machine's supervisor attaches its own.
+//! This module manages the namespace `stead-<cluster>`, its contents, and the veth and nftables table on the host that
+//! provide egress. Each machine's supervisor attaches that machine's interfaces.
 
 mod dnsmasq;
 pub mod faults;
@@ -49,116 +49,104 @@ use stead_model::{
 };
 use stead_os::{PathContext, PathError};
 
-/// dnsmasq answers within milliseconds; the rest is for an overloaded host.
+/// dnsmasq normally responds within milliseconds. The margin is for overloaded hosts.
 const UP_PATIENCE: Duration = Duration::from_secs(30);
-/// The supervisor ends dnsmasq and goes.
+/// Time allowed for the supervisor to stop dnsmasq and exit.
 const DOWN_PATIENCE: Duration = Duration::from_secs(10);
 
 impl Failure for NetworkError {}
 
-/// Why a network could not be set up.
+/// A failure to set up or change a host network.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
     /// Another supervisor holds the lock.
-    #[error("network of {0} is already supervised")]
+    #[error("the network of cluster {0} is already running")]
     AlreadyRuns(String),
-    /// A file of the network's directory.
     #[error(transparent)]
     Path(#[from] PathError),
-    /// The network namespace.
+    /// An operation on the network namespace failed.
     #[error("cannot {operation} network namespace {netns}")]
     Namespace {
-        /// `make`, `enter`, …
+        /// A verb phrase, such as `create` or `enter`.
         operation: &'static str,
-        /// Its name.
         netns: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A kernel parameter inside it.
+    /// A sysctl could not be set inside the namespace.
     #[error("cannot set {key} in network namespace {netns}")]
     Sysctl {
-        /// The parameter.
         key: String,
-        /// The namespace.
         netns: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A bridge or address.
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// The way out.
     #[error(transparent)]
     Nat(#[from] NatError),
-    /// Its process.
     #[error(transparent)]
     Daemon(#[from] DaemonError),
-    /// A published port.
     #[error("cannot listen on {address} for a published port")]
     Listen {
-        /// Where.
         address: SocketAddr,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// dnsmasq does not work.
-    #[error("dnsmasq does not serve names: {why}; {log}")]
+    /// dnsmasq failed to start or does not respond.
+    #[error("dnsmasq is not serving DNS: {why}; {log}")]
     Dnsmasq {
-        /// What happened.
         why: String,
-        /// The end of its log.
+        /// The end of dnsmasq's log.
         log: String,
     },
-    /// A program is not installed.
-    #[error("{program} is not installed; it comes with the package {package}")]
+    #[error("{program} is not installed; it is provided by the package {package}")]
     Missing {
-        /// The program.
         program: &'static str,
-        /// Debian's package.
+        /// The Debian package that provides the program.
         package: &'static str,
     },
     /// The running supervisor is from a newer release.
     #[error("the network supervisor was started by a newer Stead: upgrade Stead")]
     NewerSupervisor,
-    /// The running supervisor does not take link faults.
+    /// The running supervisor does not support link faults.
     #[error(
-        "the network supervisor is still starting, or is from an older Stead without link faults: `stead up FILE` replaces it"
+        "the network supervisor is still starting, or is from an older Stead without link faults: run \
+         `stead up FILE` to replace it"
     )]
     NoFaults,
-    /// The running supervisor could not bring about what the spec asks for.
+    /// The running supervisor failed to apply the spec.
     #[error("{0}")]
     Reported(String),
 }
 
 fn digest(spec: &HostNetworkSpec) -> String {
-    // A spec is a plain tree: it always serialises.
+    // Serializing a spec cannot fail.
     let json = serde_json::to_vec(spec).unwrap_or_default();
     Sha256::digest(json).iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// Makes the network as the spec says, starting from whatever is there; idempotent. Machines and connections on it are
-/// left alone. A supervisor of an older release is replaced, which keeps links, leases and port numbers but closes
-/// connections through published ports. Returns once dnsmasq answers and published ports listen.
+/// Creates or updates the network to match the spec, and returns once dnsmasq responds and the published ports are
+/// listening. Idempotent.
+///
+/// Running machines and their connections are not disturbed. A supervisor from an older release is replaced, which
+/// keeps links, leases and port numbers but closes connections through published ports.
 ///
 /// # Errors
-/// [`NetworkError`]; what was made so far stays, for the next `up` or `down`.
+/// After a failure, whatever was created stays in place for the next `up` or `down`.
 pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkError> {
-    files::private_dir(&spec.dir).at("make", &spec.dir)?;
+    files::private_dir(&spec.dir).at("create", &spec.dir)?;
     let _one_at_a_time = Lock::wait(&spec.dir.join("up.lock")).at("lock", spec.dir.join("up.lock"))?;
     refuse_newer(&spec.dir)?;
     let running = supervisor_state(spec);
     let name = spec.netns();
     let made = netns::create(&name).map_err(|source| NetworkError::Namespace {
-        operation: "make",
+        operation: "create",
         netns: name.clone(),
         source,
     })?;
     if made {
-        // Somebody removed the name of the namespace that a supervisor is still in.
+        // The namespace's name was deleted manually, and a supervisor may still be in the old namespace.
         end_supervisor(spec)?;
     }
     make_links(spec)?;
@@ -166,7 +154,7 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
     let file = spec.dir.join("network.json");
     files::write_json(&file, spec, Durability::Durable).at("write", &file)?;
     let wanted = digest(spec);
-    // An older supervisor may ignore the file. An end that is only announced means that a `down` was killed.
+    // An older supervisor may ignore the new spec. A pending stop means that a `down` was interrupted.
     if running.is_some_and(|state| state.is_outdated()) || daemon::announced_end(&spec.dir).is_some() {
         end_supervisor(spec)?;
     }
@@ -176,7 +164,7 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
     {
         return Ok(state.clone());
     }
-    // A state from before the signal is not the answer.
+    // Count attempts, so that a state written before the signal is not mistaken for the result.
     let mut attempts_before = 0;
     match files::supervisor(&spec.dir).and_then(Pid::from_raw) {
         Some(pid) => {
@@ -209,11 +197,11 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
             Some(NetworkState { error: Some(error), .. }) => return Err(NetworkError::Reported(error)),
             _ if !files::is_supervised(&spec.dir) => {
                 let last: Option<NetworkState> = files::read_json(&spec.dir.join("state.json"));
-                let why = last.and_then(|s| s.error).unwrap_or_else(|| "it ended".to_owned());
+                let why = last.and_then(|s| s.error).unwrap_or_else(|| "the network supervisor exited".to_owned());
                 return Err(NetworkError::Reported(why));
             }
             _ if Instant::now() > deadline => {
-                let why = format!("not ready after {} s", UP_PATIENCE.as_secs());
+                let why = format!("the network is not ready after {} s", UP_PATIENCE.as_secs());
                 return Err(NetworkError::Reported(why));
             }
             _ => thread::sleep(Duration::from_millis(3)),
@@ -221,10 +209,7 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
     }
 }
 
-/// Checks that the network in `dir` has no supervisor or state of a newer release. Damaged files are not an error.
-///
-/// # Errors
-/// It has; the message asks for an upgrade.
+/// Checks that the network in `dir` has no supervisor or state from a newer release. Corrupt files are ignored.
 pub fn refuse_newer(dir: &Path) -> Result<(), NetworkError> {
     fn read<T: Stored>(path: &Path) -> Result<Option<T>, PathError> {
         match stead_files::read_json(path) {
@@ -248,7 +233,7 @@ fn end_supervisor(spec: &HostNetworkSpec) -> Result<(), DaemonError> {
     daemon::end(&spec.dir, End::Stop, &[(Signal::TERM, DOWN_PATIENCE)])
 }
 
-/// The supervisor's state, when one runs and is not about to end.
+/// Returns the supervisor's state if it is running and not being stopped.
 fn supervisor_state(spec: &HostNetworkSpec) -> Option<NetworkState> {
     if daemon::announced_end(&spec.dir).is_some() {
         return None;
@@ -256,23 +241,23 @@ fn supervisor_state(spec: &HostNetworkSpec) -> Option<NetworkState> {
     files::is_supervised(&spec.dir).then(|| files::read_json(&spec.dir.join("state.json"))).flatten()
 }
 
-/// Kernel parameters inside the namespace, set before there is a link. The later ones need not exist.
+/// Sysctls to set inside the namespace before any link exists, as (key, value, required).
 const SYSCTLS: [(&str, &str, bool); 8] = [
     ("net/ipv4/ip_forward", "1", true),
-    // A new namespace may inherit the host's (net.core.devconf_inherit_init_net).
+    // A new namespace may inherit the host's setting (net.core.devconf_inherit_init_net).
     ("net/ipv6/conf/all/disable_ipv6", "0", false),
     ("net/ipv6/conf/all/forwarding", "1", false),
-    // The addresses are ours and unique: duplicate detection would only cost a second each.
+    // Stead assigns unique addresses, so duplicate address detection would only add a second for each.
     ("net/ipv6/conf/default/accept_dad", "0", false),
     ("net/ipv6/conf/default/accept_ra", "0", false),
-    // Bridges have link-local addresses: see the end of `make_links`.
+    // Give bridges link-local addresses. `create_links` turns this off again for later links.
     ("net/ipv6/conf/default/addr_gen_mode", "0", false),
-    // Where br_netfilter is loaded: nftables does not filter what stays on a bridge.
+    // If br_netfilter is loaded, keep nftables from filtering traffic within a bridge.
     ("net/bridge/bridge-nf-call-iptables", "0", false),
     ("net/bridge/bridge-nf-call-ip6tables", "0", false),
 ];
 
-/// The host's number on every network; nodes have numbers from 2 (`ClusterSpec::resolve`).
+/// The host's number on every network. Nodes are numbered from 2 (`ClusterSpec::resolve`).
 const HOST_PART: u8 = 1;
 
 fn make_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
@@ -292,23 +277,24 @@ fn make_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
             let mac = MacAddress([0x02, 0xad, net as u8, 0, 0, HOST_PART]);
             links.ensure_bridge(&bridge.name, mac, bridge.mtu, &bridge.addresses).await?;
             if bridge.addresses.is_empty() {
-                // This host is not on the network, and must not answer there for its other addresses.
+                // The host is not on this network and must not reply to ARP for its other addresses.
                 links.without_arp(&bridge.name).await?;
                 continue;
             }
-            // Known from the beginning: each question for one would go to every node, and again until it is up.
+            // Add static neighbour entries. Otherwise each lookup would be broadcast to every node, repeatedly until
+            // its target is up.
             let nodes =
                 bridge.hosts.iter().flat_map(|h| h.addresses.iter().map(move |a| (*a, h.mac))).collect();
             links.ensure_neighbours(&bridge.name, nodes).await?;
         }
         Ok(())
     })?;
-    // The host's ends of machines' links need no address, nor the traffic that comes with one.
+    // The host side of machine links needs no IPv6 address, or the traffic that one causes.
     let no_address = ("net/ipv6/conf/default/addr_gen_mode".to_owned(), "1", false);
     set_sysctls(spec, ns.as_fd(), [no_address])
 }
 
-/// Sets kernel parameters of the namespace: key below `/proc/sys`, value, and whether it has to exist.
+/// Sets sysctls in the namespace. Each entry is a path under `/proc/sys`, a value, and whether the key must exist.
 fn set_sysctls(
     spec: &HostNetworkSpec,
     ns: BorrowedFd<'_>,
@@ -333,19 +319,14 @@ fn set_sysctls(
     refused.map_or(Ok(()), Err)
 }
 
-/// Kinds of interfaces that this host's kernel has.
+/// The optional interface types that the host's kernel supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Drivers {
-    /// Bonds.
     pub bonds: bool,
-    /// VLAN interfaces.
     pub vlans: bool,
 }
 
-/// Tests which kinds of interfaces this host's kernel has, in a temporary namespace. Blocks.
-///
-/// # Errors
-/// The namespace or its links cannot be made.
+/// Tests which interface types the host's kernel supports, using a temporary namespace. Blocks.
 pub fn drivers() -> Result<Drivers, LinkError> {
     let tried = netns::on_thread(|| {
         sys::unshare_thread(UnshareFlags::NEWNET)?;
@@ -354,19 +335,20 @@ pub fn drivers() -> Result<Drivers, LinkError> {
     tried.map_err(netlink::no_socket)?
 }
 
-/// The supervisor's state, or `None` when the network is not complete.
+/// Returns the supervisor's state, or `None` if the namespace or supervisor is missing.
 pub fn observe(spec: &HostNetworkSpec) -> Option<NetworkState> {
     netns::open(&spec.netns()).ok()?;
     supervisor_state(spec)
 }
 
-/// Removes everything: supervisor, NAT, namespace. Idempotent; machines must be gone, or they lose their network.
+/// Removes the network's supervisor, NAT and namespace. Idempotent. Any machines that are still running lose their
+/// network.
 ///
 /// # Errors
-/// Everything that could not be removed.
+/// Reports everything that could not be removed.
 pub fn down(spec: &HostNetworkSpec) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
-    // Without the directory there was no `up` to exclude.
+    // If the directory does not exist, there is no concurrent `up` to wait for.
     let _one_at_a_time = Lock::wait(&spec.dir.join("up.lock")).ok();
     failures.note(end_supervisor(spec));
     failures.absorb(nat::remove(spec));

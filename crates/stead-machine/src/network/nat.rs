@@ -1,11 +1,12 @@
-//! The way out of a cluster's namespace: a veth to the host, and masquerading at both ends of it.
+//! Provides egress from a cluster's namespace through a veth to the host, with masquerading at both ends.
 //!
-//! Inside, everything that leaves by `uplink` takes the uplink's address; on the host, that address takes the host's. So
-//! clusters with the same prefixes can all go out at once. On the host there are just the veth `stead-<hash>`, the
-//! nftables table `stead_<cluster>`, and forwarding on the interfaces that need it; all three go with [`remove`].
+//! Inside the namespace, outgoing traffic is masqueraded to the uplink's address, and on the host that address is
+//! masqueraded again. Clusters with identical prefixes can therefore all have egress at once. On the host, this adds
+//! only the veth `stead-<hash>`, the nftables table `stead_<cluster>`, and forwarding on the interfaces that need it.
+//! [`remove`] undoes all three.
 //!
-//! IPv6 goes out only where the host forwards IPv6 anyway, or its kernel can forward on single interfaces (Linux 6.17):
-//! with forwarding on everywhere, a host ignores the advertisements of its own router.
+//! IPv6 egress works only if the host already forwards IPv6 or its kernel supports per-interface forwarding (Linux
+//! 6.17). Enabling forwarding globally would make the host ignore its router's advertisements.
 
 use super::HostNetworkSpec;
 use crate::{
@@ -28,47 +29,44 @@ use stead_model::ClusterName;
 use stead_model::format::{Format, Stored};
 use stead_os::{CommandError, PathContext, PathError, Program};
 
-/// Name of the uplink inside the namespace.
+/// The name of the uplink inside the namespace.
 pub(super) const UPLINK: &str = "uplink";
-/// Prefix of the names of uplinks on the host.
+/// The name prefix of uplinks on the host.
 const LINK_PREFIX: &str = "stead-";
-/// Marks of the interfaces on which forwarding was enabled; removed with the last cluster that has NAT.
+/// Holds a marker file for each interface on which Stead enabled forwarding. Forwarding is disabled again when the last
+/// NAT cluster is removed.
 const FORWARDING_DIR: &str = "/run/stead/forwarding";
-/// The prefix the small networks of uplinks are taken from: shared address space (RFC 6598), which no private network
-/// uses for itself.
+/// The range from which uplink subnets are allocated: the shared address space of RFC 6598, which private networks do
+/// not use.
 const UPLINKS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
-/// How many candidates are tried. On a host with few networks the first or second is free.
+/// The number of candidate subnets to try. On most hosts the first or second is free.
 const MAX_TRIES: u32 = 64;
-/// Ethernet's usual MTU: more is not certain outside the host.
+/// The standard Ethernet MTU. Larger packets may not work beyond the host.
 const MTU: u16 = 1500;
 
-/// The way out could not be made or removed.
+/// A failure to set up or remove NAT.
 #[derive(Debug, thiserror::Error)]
 pub enum NatError {
-    /// A file.
     #[error(transparent)]
     Path(#[from] PathError),
-    /// The veth, its addresses or routes.
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// nft is not there, or refuses the rules.
+    /// `nft` is missing or rejected the rules.
     #[error(transparent)]
     Nft(#[from] CommandError),
-    /// The namespace that nft was to run in.
-    #[error("cannot enter the network namespace for {}", .rules.display())]
+    /// The namespace in which `nft` should run could not be entered.
+    #[error("cannot enter the network namespace to apply {}", .rules.display())]
     Enter {
-        /// The file with the rules.
         rules: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// Every small network tried is in use.
-    #[error("no free network for the uplink of {0} within {UPLINKS}")]
+    /// Every candidate subnet is in use.
+    #[error("no free subnet in {UPLINKS} for the uplink of cluster {0}")]
     NoRoom(ClusterName),
 }
 
-/// What was chosen; kept as `<dir>/nat.json` so that `down` knows what to remove.
+/// The names and subnets chosen for a cluster's uplink. Stored as `<dir>/nat.json` so that `down` can remove them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
     link: String,
@@ -81,13 +79,13 @@ impl Stored for Plan {
     const FORMAT: Format = Format::new("NAT plan");
 }
 
-/// What would be chosen at the `n`th try, from the cluster's name alone.
+/// Returns the `n`th candidate plan, derived only from the cluster's name.
 fn candidate(cluster: &ClusterName, n: u32) -> Plan {
     let digest = Sha256::digest(format!("{cluster}/{n}"));
     let hash = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
-    // A /10 holds 2^20 networks of four addresses.
+    // A /10 contains 2^20 subnets of four addresses.
     let v4 = u32::from(UPLINKS.network()) + (hash >> 12) * 4;
-    // fd53:7465:6164 is "Stead" behind a unique local prefix.
+    // fd53:7465:6164 is a unique local prefix that spells "Stead".
     let v6 = Ipv6Addr::from(0xfd53_7465_6164_0000_0000_0000_0000_0000 | u128::from(hash) << 32);
     Plan {
         link: link_name(cluster),
@@ -103,7 +101,7 @@ fn link_name(cluster: &ClusterName) -> String {
 }
 
 impl Plan {
-    /// The host's end and the cluster's end.
+    /// Returns the addresses of the host's end and the cluster's end of the uplink.
     fn ends(&self, family_v6: bool) -> (IpNet, IpNet) {
         let at = |n: u32| -> IpNet {
             if family_v6 {
@@ -115,7 +113,7 @@ impl Plan {
         (at(1), at(2))
     }
 
-    /// Rules for the host. The table is emptied first, in the same transaction.
+    /// Returns the host's nftables rules. They replace the table in a single transaction.
     fn host_rules(&self) -> String {
         let Self { link, table, v4, v6 } = self;
         format!(
@@ -134,7 +132,7 @@ impl Plan {
     }
 }
 
-/// Rules inside the namespace: only the bridges that want it may go out.
+/// Returns the nftables rules for the namespace, which allow egress only from bridges with NAT enabled.
 fn inner_rules(spec: &HostNetworkSpec) -> String {
     let kept: String = spec
         .bridges
@@ -159,7 +157,7 @@ fn plan_file(spec: &HostNetworkSpec) -> PathBuf {
     spec.dir.join("nat.json")
 }
 
-/// Makes the way out when a bridge wants one, or removes what an earlier spec wanted. Idempotent.
+/// Sets up NAT if any bridge enables it, and otherwise removes NAT left from an earlier spec. Idempotent.
 pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NatError> {
     if !spec.bridges.iter().any(|b| b.nat) {
         if plan_file(spec).exists() {
@@ -170,7 +168,7 @@ pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NatError> {
         return Ok(());
     }
     if session::is_inside() {
-        // The uplink is the supervisor's, and on the host there is nothing.
+        // In a rootless session, the supervisor provides the uplink with pasta and nothing is added to the host.
         let name = spec.netns();
         let ns = netns::open(&name).at("open", netns::path(&name))?;
         return nft(&spec.dir.join("nat-inside.nft"), &inner_rules(spec), Some(ns.as_fd()));
@@ -180,7 +178,7 @@ pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NatError> {
         Some(plan) => plan,
         None => choose(&spec.cluster)?,
     };
-    // Written before anything is made, so that all of it can be found again.
+    // Store the plan before creating anything, so that `down` can find it all.
     files::write_json(&path, &plan, Durability::Durable).at("write", &path)?;
     let name = spec.netns();
     let ns_path = netns::path(&name);
@@ -192,14 +190,14 @@ pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NatError> {
     forward(&plan, &ways_out()?)
 }
 
-/// The interfaces by which the host's default routes go, each with whether it is for IPv6.
+/// The interfaces of the host's default routes, each paired with `true` for IPv6.
 pub(super) type WaysOut = Vec<(String, bool)>;
 
 fn ways_out() -> Result<WaysOut, LinkError> {
     netlink::with(None, async |links: Links| links.default_interfaces().await)
 }
 
-/// Enables forwarding again if the host's default routes go by other interfaces than the known ones; returns the present ones.
+/// Enables forwarding again if the host's egress interfaces differ from `known`, and returns the current ones.
 pub(super) fn follow(spec: &HostNetworkSpec, known: WaysOut) -> Result<WaysOut, NatError> {
     let now = ways_out()?;
     if now != known
@@ -210,7 +208,7 @@ pub(super) fn follow(spec: &HostNetworkSpec, known: WaysOut) -> Result<WaysOut, 
     Ok(now)
 }
 
-/// Firewalls of the host that drop what clusters send out. Blocks.
+/// Returns a warning for each host firewall chain that drops traffic from clusters. Blocks.
 pub(super) fn obstacles() -> Vec<String> {
     let list = |what: &[&str]| {
         Program::new("nft")
@@ -224,7 +222,7 @@ pub(super) fn obstacles() -> Vec<String> {
         drops_the_rest(&list(&["list", "chain", family, table, chain]))
     };
     let chains = dropping(&list(&["-j", "list", "chains"]), ends_so);
-    // A firewall that names our links lets them through, or is meant to drop them.
+    // A firewall that mentions Stead's links either allows them or drops them on purpose.
     let unaware = chains.into_iter().filter(|(family, table, _)| {
         !list(&["list", "table", family, table]).contains(&format!("\"{LINK_PREFIX}"))
     });
@@ -234,8 +232,8 @@ pub(super) fn obstacles() -> Vec<String> {
                 format!("`nft insert rule {family} {table} {chain} {key} \"{LINK_PREFIX}*\" accept`")
             };
             format!(
-                "this host's firewall drops what clusters send out (chain {chain} of table {family} {table}): allow it by {} \
-                 and {}",
+                "the host's firewall drops outgoing cluster traffic (chain {chain} of table {family} \
+                 {table}): allow it with {} and {}",
                 allow("iifname"),
                 allow("oifname"),
             )
@@ -243,8 +241,9 @@ pub(super) fn obstacles() -> Vec<String> {
         .collect()
 }
 
-/// Chains that drop forwarded IPv4 packets unless a rule says otherwise, out of nft's list in JSON: family, table, name.
-/// `drops_the_rest`: whether the rules of a chain whose policy is to accept end so that the policy never counts.
+/// Finds the chains that drop forwarded IPv4 packets by default in nft's JSON output, as (family, table, name).
+///
+/// `drops_the_rest` reports whether a chain with an accept policy ends in a rule that drops everything.
 fn dropping(
     chains: &str,
     drops_the_rest: impl Fn(&str, &str, &str) -> bool,
@@ -261,7 +260,7 @@ fn dropping(
         .collect()
 }
 
-/// Whether the last rule of a chain, as nft prints it, drops or rejects everything that comes to it: firewalld's do.
+/// Returns whether a chain's last rule, as nft prints it, drops or rejects all packets, as firewalld's chains do.
 fn drops_the_rest(chain: &str) -> bool {
     let last =
         chain.lines().map(str::trim).rfind(|line| !line.is_empty() && *line != "}").unwrap_or_default();
@@ -296,7 +295,7 @@ fn make_link(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
         if !there || links.find(&plan.link).await?.is_none() {
             let peer = VethPeer { name: UPLINK, netns: ns, mac: None };
             links.add_veth(&plan.link, None, MTU, peer).await?;
-            // Its own parameters exist only now; addresses come after them.
+            // The link's sysctls exist only now, and this one must be set before addresses are added.
             let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{}/accept_dad", plan.link), "0");
         }
         for v6 in [false, true] {
@@ -316,7 +315,7 @@ fn make_link(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
     Ok(())
 }
 
-/// Applies a file of rules as one transaction with nft, inside `ns` when given.
+/// Writes `rules` to `path` and applies them as one nft transaction, inside `ns` if given.
 fn nft(path: &Path, rules: &str, ns: Option<BorrowedFd<'_>>) -> Result<(), NatError> {
     files::write(path, rules.as_bytes(), Durability::Volatile).at("write", path)?;
     let program = Program::new("nft").package("nftables").arg("-f").arg(path);
@@ -330,11 +329,11 @@ fn nft(path: &Path, rules: &str, ns: Option<BorrowedFd<'_>>) -> Result<(), NatEr
     Ok(())
 }
 
-/// Enables forwarding where packets come in: on the uplink, and on the interfaces that lead out. Marks each, so that it
-/// is disabled with the last cluster.
+/// Enables forwarding on the uplink and the egress interfaces. Records each interface that it changes, so that the last
+/// cluster can disable it again.
 fn forward(plan: &Plan, ways_out: &WaysOut) -> Result<(), NatError> {
     let dir = Path::new(FORWARDING_DIR);
-    fs::create_dir_all(dir).at("make", dir)?;
+    fs::create_dir_all(dir).at("create", dir)?;
     let _lock = Lock::wait(&dir.join(".lock")).at("lock", dir)?;
     let sysctl = Path::new("/proc/sys/net");
     for (family, key, on) in [("ipv4", "forwarding", false), ("ipv6", "force_forwarding", v6_forwards())] {
@@ -363,7 +362,7 @@ fn v6_forwards() -> bool {
     fs::read_to_string("/proc/sys/net/ipv6/conf/all/forwarding").is_ok_and(|v| v.trim() == "1")
 }
 
-/// Removes the way out. Idempotent.
+/// Removes the cluster's NAT. Idempotent.
 pub(super) fn remove(spec: &HostNetworkSpec) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     take_down(spec, &mut |e: NatError| failures.note(Err(e)));
@@ -387,7 +386,7 @@ fn take_down(spec: &HostNetworkSpec, failed: &mut dyn FnMut(NatError)) {
     let plan = files::read_json::<Plan>(&path).unwrap_or_else(|| candidate(&spec.cluster, 0));
     let rules = spec.dir.join("nat-host.nft");
     note(nft(&rules, &plan.no_host_rules(), None));
-    // The peer goes with it.
+    // Deleting a veth also deletes its peer.
     note(netlink::with(None, async |links: Links| links.delete(&link).await).map_err(NatError::from));
     note(stop_forwarding());
     if complete {
@@ -397,7 +396,7 @@ fn take_down(spec: &HostNetworkSpec, failed: &mut dyn FnMut(NatError)) {
     }
 }
 
-/// Disables what [`forward`] enabled, once no cluster has an uplink.
+/// Disables the forwarding that [`forward`] enabled, if no cluster has an uplink any more.
 fn stop_forwarding() -> Result<(), NatError> {
     let dir = Path::new(FORWARDING_DIR);
     if !dir.exists() {
@@ -413,7 +412,7 @@ fn stop_forwarding() -> Result<(), NatError> {
         let Some((family, interface)) = name.split_once('@') else { continue };
         let key = if family == "ipv4" { "forwarding" } else { "force_forwarding" };
         let path = Path::new("/proc/sys/net").join(family).join("conf").join(interface).join(key);
-        // An interface that is gone needs nothing.
+        // The interface may have been removed.
         if path.exists() {
             fs::write(&path, "0").at("write", &path)?;
         }
@@ -446,7 +445,7 @@ mod tests {
 
     #[test]
     fn a_firewall_that_drops_is_found() {
-        // As nft 1.0.6 prints Docker's.
+        // Docker's chains, as printed by nft 1.0.6.
         let chains = r#"{"nftables": [{"metainfo": {"version": "1.0.6", "json_schema_version": 1}},
             {"chain": {"family": "ip", "table": "nat", "name": "DOCKER", "handle": 1}},
             {"chain": {"family": "ip", "table": "filter", "name": "FORWARD", "handle": 2, "type": "filter", "hook": "forward",

@@ -1,4 +1,4 @@
-//! The way out of a cluster's namespace in a user's session: pasta, which carries its connections as this user's own.
+//! Provides egress for a rootless cluster with pasta, which makes the cluster's connections as the current user.
 
 use super::{HostNetworkSpec, NetworkError, nat::UPLINK};
 use crate::{
@@ -18,20 +18,19 @@ use std::{
 };
 use stead_os::command;
 
-/// The uplink's address, and the other end's. Each namespace has its own.
+/// The addresses of the uplink and its gateway. They can be fixed, because each namespace has its own pasta.
 const NETWORK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 2), 30);
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(100, 64, 0, 1);
-/// It is ready within milliseconds; the rest is for an overloaded host.
+/// pasta is normally ready within milliseconds. The margin is for overloaded hosts.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Pause between two looks at it.
 const GLANCE: Duration = Duration::from_millis(5);
 
-/// Starts it, and waits until the uplink is there.
+/// Starts pasta and waits until the uplink exists.
 pub(super) async fn start(spec: &HostNetworkSpec) -> Result<Tethered, NetworkError> {
     let name = spec.netns();
     let failed = |source: io::Error| match source.kind() {
         io::ErrorKind::NotFound => NetworkError::Missing { program: "pasta", package: "passt" },
-        _ => NetworkError::Namespace { operation: "make a way out of", netns: name.clone(), source },
+        _ => NetworkError::Namespace { operation: "set up egress for", netns: name.clone(), source },
     };
     let log_path = spec.dir.join("uplink.log");
     let log = File::create(&log_path).map_err(failed)?;
@@ -40,7 +39,7 @@ pub(super) async fn start(spec: &HostNetworkSpec) -> Result<Tethered, NetworkErr
     command
         .args(["--foreground", "--config-net", "--no-map-gw", "--ipv4-only", "--ns-ifname", UPLINK])
         .args(["--address", &address, "--netmask", &netmask, "--gateway", &GATEWAY.to_string()])
-        // Nothing gets in, and nothing of the host's loopback is shown inside.
+        // Forward no ports in either direction, so that nothing can connect in and the host's loopback stays hidden.
         .args(["-t", "none", "-u", "none", "-T", "none", "-U", "none", "--netns"])
         .arg(netns::path(&name))
         .env_clear()

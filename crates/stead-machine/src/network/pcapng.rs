@@ -1,19 +1,20 @@
-//! Writes frames as pcapng (draft-ietf-opsawg-pcapng), which Wireshark and tcpdump read, also while the file grows.
+//! Writes frames in the pcapng format (draft-ietf-opsawg-pcapng). Wireshark and tcpdump can read the file while it is
+//! being written.
 //!
-//! A file may have several links. Each frame names its link and its direction.
+//! One file can hold several links, and each frame records its link and direction.
 
 use std::time::Duration;
 
-/// Most bytes of a frame that are kept: enough for the largest segment.
+/// The maximum number of bytes stored per frame, enough for the largest segment.
 pub const SNAP_BYTES: u32 = 256 << 10;
 
 const SECTION: u32 = 0x0a0d_0d0a;
 const INTERFACE: u32 = 1;
 const PACKET: u32 = 6;
-/// Tells readers the byte order.
+/// The byte-order magic.
 const MAGIC: u32 = 0x1a2b_3c4d;
 const ETHERNET: u16 = 1;
-// Codes of options. They depend on the kind of block.
+// Option codes, whose meaning depends on the block type.
 const USER_APPLICATION: u16 = 4;
 const NAME: u16 = 2;
 const RESOLUTION: u16 = 9;
@@ -22,23 +23,23 @@ const FLAGS: u16 = 2;
 /// A captured frame.
 #[derive(Debug, Clone, Copy)]
 pub struct Frame<'b> {
-    /// Index of its link in the order of [`header`].
+    /// The index of the frame's link among those passed to [`header`].
     pub wire: u32,
-    /// Time since 1970.
+    /// The capture time, since the Unix epoch.
     pub at: Duration,
-    /// Whether the node sent it; otherwise it went to the node.
+    /// `true` if the node sent the frame, `false` if it received it.
     pub is_sent: bool,
-    /// Its bytes, possibly cut off.
+    /// The captured bytes, which may be truncated.
     pub bytes: &'b [u8],
-    /// Its length before it was cut off.
+    /// The frame's original length.
     pub length: u32,
 }
 
-/// The beginning of a file with links of these names.
+/// Returns the file header, with one interface description per named link.
 pub fn header<'n>(wires: impl IntoIterator<Item = &'n str>) -> Vec<u8> {
     let mut section = Vec::new();
     section.extend(MAGIC.to_le_bytes());
-    // Version 1.0, and an unknown length.
+    // Version 1.0, with an unspecified section length.
     section.extend([1_u16.to_le_bytes(), 0_u16.to_le_bytes()].concat());
     section.extend(u64::MAX.to_le_bytes());
     option(&mut section, USER_APPLICATION, concat!("stead ", env!("CARGO_PKG_VERSION")).as_bytes());
@@ -55,7 +56,7 @@ pub fn header<'n>(wires: impl IntoIterator<Item = &'n str>) -> Vec<u8> {
 }
 
 impl Frame<'_> {
-    /// Its block of the file.
+    /// Encodes the frame as an Enhanced Packet Block.
     pub fn block(&self) -> Vec<u8> {
         let at = self.at.as_nanos() as u64;
         let numbers = [self.wire, (at >> 32) as u32, at as u32, self.bytes.len() as u32, self.length];
@@ -79,7 +80,7 @@ fn option(into: &mut Vec<u8>, code: u16, value: &[u8]) {
     pad(into);
 }
 
-/// A block: an empty option ends its options, and its length is at both ends.
+/// Encodes a block: terminates the option list and writes the total length at both ends.
 fn block(kind: u32, mut body: Vec<u8>) -> Vec<u8> {
     body.extend([0; 4]);
     let length = (body.len() as u32 + 12).to_le_bytes();
@@ -90,7 +91,7 @@ fn block(kind: u32, mut body: Vec<u8>) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// Kind and body of each block.
+    /// Splits a file into the type and body of each block.
     fn blocks(mut file: &[u8]) -> Vec<(u32, Vec<u8>)> {
         let mut found = Vec::new();
         while !file.is_empty() {

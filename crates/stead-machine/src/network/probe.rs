@@ -1,4 +1,4 @@
-//! Whether a name server answers: one question by UDP.
+//! Checks whether a DNS server responds, using a single UDP query.
 
 use std::{
     io,
@@ -6,12 +6,13 @@ use std::{
     time::Duration,
 };
 
-/// A lost or unanswered question is asked again after this.
+/// How long to wait for a response before the caller retries.
 const ANSWER_PATIENCE: Duration = Duration::from_millis(200);
-/// Any question will do; this one the server answers without asking others.
+/// An arbitrary transaction ID.
 const QUESTION_ID: [u8; 2] = [0x57, 0xEA];
 
-/// Asks the server at `address` for its own existence; any well-formed answer will do.
+/// Queries the server at `address` for `localhost`, which it can answer without forwarding. Any well-formed response
+/// counts as success.
 pub(crate) fn answers(address: IpAddr) -> io::Result<()> {
     let local: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -25,10 +26,10 @@ pub(crate) fn answers(address: IpAddr) -> io::Result<()> {
     is_answer.then_some(()).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// A DNS question for the IPv4 address of a one-label name.
+/// Builds a DNS query for the A record of a single-label name.
 fn question(name: &str) -> Vec<u8> {
     let mut q = QUESTION_ID.to_vec();
-    // Flags: nothing; one question, no records.
+    // No flags, one question, no records.
     q.extend([0, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
     q.push(name.len() as u8);
     q.extend(name.bytes());

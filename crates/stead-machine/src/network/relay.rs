@@ -1,9 +1,11 @@
-//! Name service for clusters with a way out: what dnsmasq does not know itself is asked of the host's name servers, from the host.
+//! A DNS forwarder for clusters with egress. It sends the queries that dnsmasq cannot answer to the host's name
+//! servers, from the host's network namespace.
 //!
-//! So a cluster knows every name that its host knows, also when the host asks a resolver on its own loopback, one behind a VPN, or
-//! one whose address the cluster's network has too; and it follows a host that changes its name servers.
+//! A cluster can therefore resolve every name that its host can, even if the resolver is on the host's loopback, behind
+//! a VPN, or at an address that the cluster's network also uses. Changes to the host's name servers take effect
+//! immediately.
 //!
-//! Owns the way of a question and its answer, and looks into an answer only for whether its server failed.
+//! Responses are inspected only to detect a failing server.
 
 use crate::netns;
 use std::{
@@ -23,27 +25,26 @@ use tokio::{
     time::timeout,
 };
 
-/// Where dnsmasq asks, inside the cluster's network namespace. Its own port is 53.
+/// The address to which dnsmasq forwards queries, inside the cluster's network namespace. dnsmasq itself uses port 53.
 pub(crate) const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1053);
-/// Where the host's name servers are listed.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// How long a name server may take before the next one is asked; who asked does so again after five seconds (resolv.conf(5)).
+/// How long to wait for a name server before trying the next. Clients retry after five seconds (resolv.conf(5)).
 const ANSWER_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a connection may last.
+/// The maximum lifetime of a TCP connection.
 const CONNECTION_PATIENCE: Duration = Duration::from_secs(30);
-/// Questions at once: as many as dnsmasq forwards (`dns-forward-max`).
+/// The limit on concurrent UDP queries, matching dnsmasq's `dns-forward-max`.
 const MAX_QUESTIONS: usize = 150;
-/// Connections at once.
+/// The limit on concurrent TCP connections.
 const MAX_CONNECTIONS: usize = 20;
-/// Pause after a failure to receive, e.g. when no memory is left.
+/// The delay after a failed receive or accept, for example when memory runs out.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
-/// The length of the header of a message (RFC 1035, 4.1.1).
+/// The length of a DNS message header (RFC 1035, section 4.1.1).
 const HEADER: usize = 12;
-/// Answers of a server that the next one may know better: SERVFAIL, NOTIMP, REFUSED.
+/// The response codes after which the next server is tried: SERVFAIL, NOTIMP and REFUSED.
 const FAILURES: [u8; 3] = [SERVFAIL, 4, 5];
 const SERVFAIL: u8 = 2;
 
-/// Serves until it is dropped.
+/// A running forwarder, which stops when dropped.
 #[derive(Debug)]
 pub(crate) struct Relay([JoinHandle<()>; 2]);
 
@@ -54,7 +55,7 @@ impl Drop for Relay {
 }
 
 impl Relay {
-    /// Listens inside the namespace. What it asks, it asks from the caller's.
+    /// Listens inside `ns`. Upstream queries are sent from the caller's namespace.
     pub(crate) fn start(ns: BorrowedFd<'_>) -> io::Result<Self> {
         let (udp, tcp) = netns::inside(ns, || Ok((StdUdp::bind(ADDRESS)?, StdListener::bind(ADDRESS)?)))?;
         udp.set_nonblocking(true)?;
@@ -72,7 +73,7 @@ async fn serve(socket: Arc<UdpSocket>) {
             tokio::time::sleep(FAILURE_PAUSE).await;
             continue;
         };
-        // Without room it is not answered, and asked again.
+        // Drop the query when at the limit. The client will retry.
         let Ok(permit) = Arc::clone(&room).try_acquire_owned() else { continue };
         let (question, socket) = (buffer[..length].to_vec(), Arc::clone(&socket));
         if question.len() < HEADER {
@@ -85,14 +86,14 @@ async fn serve(socket: Arc<UdpSocket>) {
     }
 }
 
-/// How a question goes to a server.
 #[derive(Debug, Clone, Copy)]
 enum Way {
     Packet,
     Connection,
 }
 
-/// The answer of the first server that has one; else that of one that failed.
+/// Returns the first successful response from `servers`. If all fail, returns the last failure response or a generated
+/// SERVFAIL.
 async fn answer(mut question: Vec<u8>, servers: &[SocketAddr], way: Way) -> Vec<u8> {
     let mut failure = None;
     for server in servers {
@@ -109,7 +110,7 @@ async fn answer(mut question: Vec<u8>, servers: &[SocketAddr], way: Way) -> Vec<
         }
     }
     failure.unwrap_or_else(|| {
-        // The question, marked as an answer.
+        // Turn the query into a SERVFAIL response.
         question[2] |= 0x80;
         question[3] = question[3] & 0xf0 | SERVFAIL;
         question
@@ -141,7 +142,7 @@ async fn ask_at_length(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8
     }
 }
 
-/// On a connection, a message follows its length (RFC 1035, 4.2.2).
+/// Reads a DNS message from TCP, where it is prefixed with its length (RFC 1035, section 4.2.2).
 async fn read_message(from: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut message = vec![0; usize::from(from.read_u16().await?)];
     from.read_exact(&mut message).await?;
@@ -153,7 +154,7 @@ async fn write_message(to: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     to.write_all(&[&length.to_be_bytes()[..], message].concat()).await
 }
 
-/// Answers the questions of a connection, one after the other, until its client ends it.
+/// Answers the queries on a TCP connection in order, until the client closes it.
 async fn converse(client: &mut TcpStream) -> io::Result<()> {
     loop {
         let question = read_message(client).await?;
@@ -164,7 +165,7 @@ async fn converse(client: &mut TcpStream) -> io::Result<()> {
     }
 }
 
-/// Long answers come over connections.
+/// Accepts TCP connections, which clients use for long responses.
 async fn accept(listener: TcpListener) {
     let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
@@ -180,12 +181,12 @@ async fn accept(listener: TcpListener) {
     }
 }
 
-/// The host's name servers, as they are now.
+/// Returns the host's current name servers.
 fn name_servers() -> Vec<SocketAddr> {
     listed(&String::from_utf8_lossy(&fs::read(RESOLV_CONF).unwrap_or_default()), interface)
 }
 
-/// The name servers of a resolv.conf, which without any means the host itself (resolv.conf(5)).
+/// Parses the name servers in a resolv.conf. If it lists none, the default is the local host (resolv.conf(5)).
 fn listed(resolv_conf: &str, interface: impl Fn(&str) -> Option<u32>) -> Vec<SocketAddr> {
     let server = |line: &str| -> Option<SocketAddr> {
         let said = line.trim().strip_prefix("nameserver")?.split_whitespace().next()?;
@@ -200,7 +201,7 @@ fn listed(resolv_conf: &str, interface: impl Fn(&str) -> Option<u32>) -> Vec<Soc
     if found.is_empty() { vec![(Ipv4Addr::LOCALHOST, 53).into()] } else { found }
 }
 
-/// The number of an interface.
+/// Returns an interface's index.
 fn interface(name: &str) -> Option<u32> {
     if name.contains('/') {
         return None;
@@ -222,7 +223,7 @@ mod tests {
         assert_eq!(listed("search a", |_| None), ["127.0.0.1:53".parse().unwrap()]);
     }
 
-    /// A name server that answers with this code.
+    /// Starts a name server that always responds with `code`.
     async fn server(code: u8) -> (SocketAddr, JoinHandle<()>) {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
@@ -268,7 +269,7 @@ mod tests {
         };
         let question = [&[1, 2, 1, 0][..], &[0; 20]].concat();
         let ((refuses, _r), (knows, _k)) = (server(5).await, server(0).await);
-        // It accepts and says nothing.
+        // This server is unresponsive.
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent = silent.local_addr().unwrap();
         let got = answer(question, &[refuses, silent, knows], Way::Connection).await;

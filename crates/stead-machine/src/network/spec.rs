@@ -1,4 +1,4 @@
-//! The host network of one cluster, as a value.
+//! The stored spec and state of a cluster's host network.
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -9,17 +9,17 @@ use std::{
 use stead_model::format::{Format, Stored};
 use stead_model::{ClusterName, MacAddress, NodeName, cluster::Publish};
 
-/// One cluster's network on this host. Written as `<dir>/network.json`.
+/// A cluster's network on this host. Stored as `<dir>/network.json`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HostNetworkSpec {
-    /// The cluster; its name is the DNS domain.
+    /// The cluster's name, which is also its DNS domain.
     pub cluster: ClusterName,
-    /// Its directory, 0700: `network.json`, `lock`, `state.json`, `dnsmasq.conf`, `dnsmasq.log`, `supervisor.log`.
+    /// The network's directory (mode 0700). It holds `network.json`, `lock`, `state.json`, `dnsmasq.conf`,
+    /// `dnsmasq.log` and `supervisor.log`.
     pub dir: PathBuf,
-    /// Bridges.
     pub bridges: Vec<BridgeSpec>,
-    /// Published ports, listened on in the host's own network namespace.
+    /// The published ports, which listen in the host's network namespace.
     pub publish: Vec<PublishTarget>,
 }
 
@@ -38,19 +38,18 @@ impl HostNetworkSpec {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BridgeSpec {
-    /// Interface name of the bridge: the network's name.
+    /// The network's name, which is also the bridge's interface name.
     pub name: String,
-    /// The host side's addresses, e.g. 10.88.0.1/24 and fd88::1/64.
+    /// The host's addresses on the bridge, such as 10.88.0.1/24 and fd88::1/64.
     pub addresses: Vec<IpNet>,
-    /// MTU.
     pub mtu: u16,
-    /// DHCP, router advertisements and DNS.
+    /// Whether to serve DHCP and router advertisements.
     pub dhcp: bool,
-    /// Outgoing NAT through the host.
+    /// Whether the bridge has egress through NAT on the host.
     pub nat: bool,
-    /// Nodes with fixed addresses, for DNS and so that DHCP does not give them away.
+    /// The nodes' fixed addresses. They get DNS records and are excluded from the DHCP range.
     pub hosts: Vec<HostEntry>,
-    /// Ranges that DHCP does not give away either: somebody else does.
+    /// Address ranges that are assigned by something else and excluded from the DHCP range.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reserved: Vec<IpNet>,
 }
@@ -59,47 +58,45 @@ pub struct BridgeSpec {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HostEntry {
-    /// Its name.
     pub name: NodeName,
-    /// Hardware address.
     pub mac: MacAddress,
-    /// Addresses.
     pub addresses: Vec<IpAddr>,
 }
 
-/// A published port with its target worked out.
+/// A published port and its resolved target.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PublishTarget {
-    /// As written in the cluster file.
+    /// The entry as written in the cluster file.
     pub publish: Publish,
-    /// Address and port inside the cluster's network namespace.
+    /// The target address inside the cluster's network namespace.
     pub target: SocketAddr,
-    /// Others that serve the same: one of them is connected to when the target does not answer.
+    /// Equivalent targets, used when the main target does not respond.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<SocketAddr>,
-    /// A file with an [`Identity`](stead_agent::Identity), when the target takes only who proves one: connections to it are then
-    /// encrypted, those to the published port are not.
+    /// A file with the client [`Identity`](stead_agent::Identity), for a target that requires mutual TLS. Connections
+    /// to the target are then encrypted, but connections to the published port are not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<PathBuf>,
 }
 
-/// What the network's supervisor says in `<dir>/state.json`. Believe it only while the lock is held.
+/// The state that the network's supervisor writes to `<dir>/state.json`. It is valid only while the supervisor holds
+/// the lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkState {
-    /// The supervisor's process id.
     pub supervisor_pid: i32,
-    /// True once dnsmasq answers and every published port listens.
+    /// Whether dnsmasq responds and all published ports are listening.
     pub ready: bool,
-    /// Where each published port really listens (port 0 resolved), in the order of the spec.
+    /// The bound address of each published port, with port 0 resolved, in spec order.
     pub listening: Vec<SocketAddr>,
-    /// How often it has come to do as `network.json` says, or failed to: at its start and at each SIGHUP.
+    /// The number of completed attempts to apply `network.json`. The supervisor makes one at startup and one per
+    /// SIGHUP.
     pub attempts: u32,
-    /// SHA-256 of the `network.json` this state is of.
+    /// The SHA-256 of the spec that this state describes.
     pub spec_digest: String,
-    /// Why it failed.
+    /// The error from the last attempt, if it failed.
     pub error: Option<String>,
-    /// What on the host keeps some of it from working.
+    /// Host problems that keep part of the network from working.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     /// The supervisor's [`SUPERVISOR_VERSION`]; 0 for releases that did not record it.
@@ -115,7 +112,7 @@ pub struct NetworkState {
 pub const SUPERVISOR_VERSION: u32 = 1;
 
 impl NetworkState {
-    /// Whether the supervisor is from an older release.
+    /// Returns whether the supervisor is from an older release.
     pub fn is_outdated(&self) -> bool {
         self.supervisor_version < SUPERVISOR_VERSION
     }

@@ -1,7 +1,7 @@
-//! The process behind a cluster's network: dnsmasq, started again when it dies, the way to the host's name servers, and the
-//! published ports. It also follows a host that changes its default route.
+//! The supervisor process of a cluster's network. It runs and restarts dnsmasq, forwards DNS queries and published
+//! ports, applies link faults, and follows changes to the host's default route.
 //!
-//! Owns these while the network's lock is held. Does not own the namespace, which stays when this process dies.
+//! These run only while the supervisor holds the network's lock. The namespace outlives the supervisor.
 
 use super::{
     HostNetworkSpec, NetworkError, NetworkState, SUPERVISOR_VERSION, digest, dnsmasq,
@@ -30,22 +30,24 @@ use stead_model::format::Plain;
 use stead_os::{PathContext, chain, command, note};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// dnsmasq's log turns over at this size.
+/// The size at which dnsmasq's log is rotated.
 const MAX_LOG_BYTES: u64 = 4 << 20;
-/// How long dnsmasq may take to answer.
+/// How long dnsmasq may take to respond after it starts.
 const DNS_PATIENCE: Duration = Duration::from_secs(10);
-/// Pause before a dnsmasq that died is started again.
+/// The delay before restarting dnsmasq or pasta after it exits.
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
-/// How often the host's way out is looked at: a laptop that changes from a cable to radio has another.
+/// The interval for polling the host's default route, which changes when a laptop moves from Ethernet to Wi-Fi, for
+/// example.
 const ROUTE_POLL: Duration = Duration::from_secs(5);
-/// How long dnsmasq may take to end before it is killed.
+/// How long dnsmasq may take to exit before it is killed.
 const END_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Body of `stead network run FILE`: dnsmasq and the published ports, until SIGTERM. SIGHUP: reads `network.json` again.
-/// Blocks; for the process's first thread, outside of any runtime.
+/// Implements `stead network run FILE`: serves the network until SIGTERM, and reloads `network.json` on SIGHUP.
+///
+/// Blocks. Call it from the process's main thread, outside any runtime.
 ///
 /// # Errors
-/// [`NetworkError::AlreadyRuns`], or what kept it from coming up the first time.
+/// Returns [`NetworkError::AlreadyRunning`], or the error that prevented the initial startup.
 pub fn run(spec: HostNetworkSpec) -> Result<(), NetworkError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -58,12 +60,12 @@ struct Supervisor {
     spec: HostNetworkSpec,
     gate: Gate,
     forwarders: Vec<Forwarder>,
-    /// Where ports published with port 0 were, by how they are published.
+    /// The ports allocated to `publish` entries with port 0, keyed by entry.
     ports: BTreeMap<String, SocketAddr>,
     config: Option<String>,
     dnsmasq: Option<Tethered>,
     relay: Option<Relay>,
-    /// In a user's session, where the host's kernel lets nothing out.
+    /// pasta, which provides egress in a rootless session.
     uplink: Option<Tethered>,
     ways_out: nat::WaysOut,
     warnings: Vec<String>,
@@ -73,7 +75,7 @@ struct Supervisor {
 
 async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
     let dir = spec.dir.clone();
-    let taken = |signals: io::Result<_>| signals.at("take signals for", &dir);
+    let taken = |signals: io::Result<_>| signals.at("install signal handlers for", &dir);
     let mut end = taken(signal(SignalKind::terminate()))?;
     let mut interrupt = taken(signal(SignalKind::interrupt()))?;
     let mut quit = taken(signal(SignalKind::quit()))?;
@@ -87,7 +89,7 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
         netns: spec.netns(),
         source,
     })?;
-    let own = netns.try_clone().at("look at the wires of", &dir)?;
+    let own = netns.try_clone().at("set up link faults for", &dir)?;
     let wires = Wires::new(dir.clone(), own);
     let mut me = Supervisor {
         gate: Gate::open(netns).at("publish ports of", &dir)?,
@@ -105,7 +107,7 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
     };
     me.tell(false, None)?;
     let up = me.converge().await;
-    // Before others hear that the network is ready: then they may ask for faults.
+    // Apply the faults before reporting ready, because clients may change them from then on.
     let (mut wires, mut look) = look_at(wires).await?;
     me.tell(up.is_ok(), up.as_ref().err())?;
     let ended = loop {
@@ -144,16 +146,16 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
     ended
 }
 
-/// Applies the faults that are due. Returns when to look again.
+/// Applies the faults that are due and returns the time of the next check.
 async fn look_at(mut wires: Wires) -> Result<(Wires, Option<Instant>), NetworkError> {
     let looked = tokio::task::spawn_blocking(move || {
         let next = wires.converge();
         (wires, next.map(|next| Instant::now() + next))
     });
-    looked.await.map_err(|e| NetworkError::Reported(format!("cannot look at the network's wires: {e}")))
+    looked.await.map_err(|e| NetworkError::Reported(format!("cannot apply link faults: {e}")))
 }
 
-/// Waits until `at`, or forever without it.
+/// Waits until `at`, or forever if it is `None`.
 async fn due(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at.into()).await,
@@ -161,7 +163,7 @@ async fn due(at: Option<Instant>) {
     }
 }
 
-/// Waits for the end of a program; for ever when none runs.
+/// Waits for a child to exit, or forever if none is running.
 async fn died(program: &mut Option<Tethered>) {
     match program {
         Some(child) => drop(child.ended().await),
@@ -186,7 +188,8 @@ impl Supervisor {
         Ok(files::write_json(&path, &state, Durability::Volatile).at("write", &path)?)
     }
 
-    /// Reads `network.json` again. If that fails, the previous spec stays in use, and the log and the state say why.
+    /// Rereads `network.json`. On failure, the previous spec stays in use and the error goes to the log and the state
+    /// file.
     fn reload(&mut self) {
         let path = self.spec.dir.join("network.json");
         let read = stead_files::read_json(&path).and_then(|spec| spec.ok_or(io::ErrorKind::NotFound.into()));
@@ -196,7 +199,7 @@ impl Supervisor {
         }
     }
 
-    /// Serves names and publishes ports as the spec asks.
+    /// Brings DNS, DHCP, egress and the published ports in line with the spec.
     async fn converge(&mut self) -> Result<(), NetworkError> {
         if !self.has_way_out() {
             let _ = self.uplink.take().map(|pasta| pasta.signal(Signal::KILL));
@@ -221,7 +224,7 @@ impl Supervisor {
 
     async fn publish(&mut self) -> Result<(), NetworkError> {
         let mut old = std::mem::take(&mut self.forwarders);
-        // A port that moves from one node to another goes on listening.
+        // Keep the listener of a port that only moves to another node.
         let mut kept: Vec<Option<Forwarder>> =
             self.spec.publish.iter().map(|wish| take(&mut old, |f| f.is_for(wish))).collect();
         for (wish, kept) in self.spec.publish.iter().zip(&mut kept) {
@@ -229,7 +232,7 @@ impl Supervisor {
                 *kept = take(&mut old, |f| f.listening == wish.publish.listen);
             }
         }
-        // Ports that are no longer published are closed before any is opened: a new one may need the address.
+        // Close unpublished ports before opening any, because a new port may need the same address.
         for forwarder in old {
             forwarder.close().await;
         }
@@ -241,7 +244,7 @@ impl Supervisor {
                     let before = self.ports.get(&wish.publish.to_string()).copied();
                     match Forwarder::listen(&self.gate, wish, before).await {
                         Ok(forwarder) => forwarder,
-                        // The other ports are published all the same.
+                        // Continue with the other ports.
                         Err(source) => {
                             let address = wish.publish.listen;
                             first_failure.get_or_insert(NetworkError::Listen { address, source });
@@ -263,10 +266,10 @@ impl Supervisor {
         self.spec.bridges.iter().any(|b| b.nat)
     }
 
-    /// Lets packets through that come back by the host's present default route.
+    /// Enables forwarding on the interfaces of the host's current default routes.
     async fn follow_route(&mut self) {
         let (spec, known) = (self.spec.clone(), std::mem::take(&mut self.ways_out));
-        // What fails is tried again at the next look.
+        // After a failure, the next poll tries again.
         let followed = tokio::task::spawn_blocking(move || nat::follow(&spec, known)).await;
         self.ways_out = followed.ok().and_then(Result::ok).unwrap_or_default();
     }
@@ -278,7 +281,7 @@ impl Supervisor {
             let name = self.spec.netns();
             let started = netns::open(&name).and_then(|ns| Relay::start(ns.as_fd()));
             self.relay = Some(started.map_err(|source| NetworkError::Namespace {
-                operation: "serve names of the outside in",
+                operation: "start the DNS forwarder in",
                 netns: name,
                 source,
             })?);
@@ -308,7 +311,7 @@ impl Supervisor {
     }
 }
 
-/// Takes the first one that fits out of a list.
+/// Removes and returns the first forwarder that matches.
 fn take(from: &mut Vec<Forwarder>, fits: impl Fn(&Forwarder) -> bool) -> Option<Forwarder> {
     from.iter().position(fits).map(|i| from.swap_remove(i))
 }
@@ -333,7 +336,7 @@ async fn start(spec: &HostNetworkSpec, config: PathBuf) -> Result<Tethered, Netw
     Tethered::start(command, Some(netns), Vec::new()).await.map_err(failed)
 }
 
-/// Waits until dnsmasq answers on every bridge it serves.
+/// Waits until dnsmasq responds on every bridge that it serves.
 async fn answering(spec: &HostNetworkSpec, child: &mut Tethered) -> Result<(), NetworkError> {
     let log = || files::tail(&spec.dir.join("dnsmasq.log"), 1000);
     let deadline = Instant::now() + DNS_PATIENCE;
@@ -350,10 +353,10 @@ async fn answering(spec: &HostNetworkSpec, child: &mut Tethered) -> Result<(), N
             }
             if let Some(ended) = child.has_ended() {
                 let why = ended.map_or_else(|e| e.to_string(), |status| status.to_string());
-                return Err(NetworkError::Dnsmasq { why: format!("it ended: {why}"), log: log() });
+                return Err(NetworkError::Dnsmasq { why: format!("the process exited: {why}"), log: log() });
             }
             if Instant::now() > deadline {
-                let why = format!("no answer on {address} within {} s", DNS_PATIENCE.as_secs());
+                let why = format!("no response on {address} within {} s", DNS_PATIENCE.as_secs());
                 return Err(NetworkError::Dnsmasq { why, log: log() });
             }
             tokio::time::sleep(Duration::from_millis(5)).await;

@@ -1,6 +1,6 @@
-//! Reads frames at the host's ends of a network's links: for captures, and to follow single packets.
+//! Captures frames on the host side of a network's links, for pcapng output and for tracing individual packets.
 //!
-//! Owns the sockets and the parsing of frames. Does not own which link belongs to which node.
+//! Callers map links to nodes.
 
 use super::{
     faults::Wire,
@@ -28,37 +28,34 @@ use stead_os::{
     packet::{FilterStep, PacketSocket},
 };
 
-/// Interval at which a missing link is looked for: its machine may start again.
+/// The interval for retrying a missing link, whose machine may restart.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// `tcpdump -ddd not ether multicast`: what a bridge copies to hundreds of nodes would fill the queue of a [`Lookout`].
+/// The BPF program of `tcpdump -ddd not ether multicast`. Frames that a bridge floods to hundreds of nodes would
+/// overflow the queue of a [`PacketTracer`].
 const TO_ONE: [FilterStep; 4] = [
     FilterStep { code: 48, jt: 0, jf: 0, k: 0 },
     FilterStep { code: 69, jt: 0, jf: 1, k: 1 },
     FilterStep { code: 6, jt: 0, jf: 0, k: 0 },
     FilterStep { code: 6, jt: 0, jf: 0, k: 256 << 10 },
 ];
-/// Bytes of an Ethernet header.
+/// The length of an Ethernet header.
 const ETHERNET_BYTES: usize = 14;
 
-/// Why frames cannot be read.
+/// A failure to capture frames.
 #[derive(Debug, thiserror::Error)]
 pub enum WatchError {
-    /// The network is not up.
-    #[error("cannot look into network namespace {netns}")]
+    /// The network is not running.
+    #[error("cannot open network namespace {netns}")]
     Namespace {
-        /// Its name.
         netns: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The kernel refused to list its links.
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// tcpdump is missing, or does not understand the filter.
-    #[error("cannot understand the filter")]
+    /// tcpdump is missing or rejected the filter.
+    #[error("cannot compile the capture filter")]
     Filter(#[source] CommandError),
-    /// The capture cannot be written.
     #[error("cannot write the capture")]
     Write(#[source] io::Error),
 }
@@ -66,17 +63,14 @@ pub enum WatchError {
 impl Failure for WatchError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            // tcpdump complains about the user's filter.
+            // tcpdump rejected the user's filter.
             Self::Filter(CommandError::Failed { .. }) => FailureKind::BadInput,
             _ => FailureKind::Failed,
         }
     }
 }
 
-/// Compiles a filter in the syntax of pcap-filter(7) with tcpdump(8).
-///
-/// # Errors
-/// [`WatchError::Filter`].
+/// Compiles a pcap-filter(7) expression to BPF, using tcpdump(8).
 pub fn filter(expression: &[String]) -> Result<Vec<FilterStep>, WatchError> {
     if expression.iter().all(|word| word.trim().is_empty()) {
         return Ok(Vec::new());
@@ -87,7 +81,7 @@ pub fn filter(expression: &[String]) -> Result<Vec<FilterStep>, WatchError> {
     Ok(steps(&printed.text()))
 }
 
-/// Parses the output of `tcpdump -ddd`: the number of steps, then four numbers for each.
+/// Parses the output of `tcpdump -ddd`: an instruction count, then four numbers per instruction.
 fn steps(text: &str) -> Vec<FilterStep> {
     let step = |line: &str| {
         let mut numbers = line.split_ascii_whitespace().map(str::parse::<u32>);
@@ -98,7 +92,7 @@ fn steps(text: &str) -> Vec<FilterStep> {
     text.lines().skip(1).filter_map(step).collect()
 }
 
-/// Opens a network namespace and lists its links: name to index.
+/// Opens a network namespace and returns the index of each of its links, by name.
 fn links(netns: &str) -> Result<(OwnedFd, BTreeMap<String, u32>), WatchError> {
     let ns =
         netns::open(netns).map_err(|source| WatchError::Namespace { netns: netns.to_owned(), source })?;
@@ -106,12 +100,10 @@ fn links(netns: &str) -> Result<(OwnedFd, BTreeMap<String, u32>), WatchError> {
     Ok((ns, found.into_iter().map(|(name, index, _)| (name, index)).collect()))
 }
 
-/// Writes the frames of links as pcapng, until `stop` is readable or `most` frames are written. Returns their number. Blocks.
+/// Writes the frames on `wires` to `out` as pcapng, until `stop` becomes readable or `limit` frames are written.
+/// Returns the number of frames. Blocks.
 ///
-/// A link that disappears is captured again when it is back: its machine may restart.
-///
-/// # Errors
-/// The network is not up, or `out` fails.
+/// If a link disappears because its machine restarts, capturing resumes when it returns.
 pub fn capture(
     netns: &str,
     wires: &[Wire],
@@ -130,7 +122,7 @@ pub fn capture(
     while most.is_none_or(|most| taken < most) {
         if sockets.iter().any(Option::is_none) && looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY) {
             looked = Some(Instant::now());
-            // The network may be down for a while.
+            // The network may be temporarily down.
             if let Ok((ns, indexes)) = links(netns) {
                 for (wire, socket) in wires.iter().zip(&mut sockets) {
                     let index = indexes.get(&wire.device).filter(|_| socket.is_none());
@@ -159,7 +151,7 @@ pub fn capture(
                 None => continue,
             };
             let Ok(packet) = received else {
-                // The link is gone.
+                // The link was deleted.
                 *socket = None;
                 continue;
             };
@@ -177,24 +169,24 @@ pub fn capture(
     Ok(taken)
 }
 
-/// A marked packet, seen on a link.
+/// One observation of a marked packet on a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sight {
-    /// Interface in the cluster's network namespace.
+    /// The interface name in the cluster's network namespace.
     pub device: String,
-    /// Whether the node sent it; otherwise it went to the node.
+    /// `true` if the node sent the packet, `false` if it received it.
     pub is_sent: bool,
-    /// Destination address of its frame.
+    /// The frame's destination MAC address.
     pub to: MacAddress,
-    /// Whether it is an ICMP error that quotes the packet.
+    /// Whether this is an ICMP error that quotes the marked packet.
     pub is_answer: bool,
-    /// Time since 1970.
+    /// The capture time, since the Unix epoch.
     pub at: Duration,
-    /// The number after the mark.
+    /// The sequence number that follows the mark.
     pub number: u32,
 }
 
-/// Watches all links of a network for packets with a mark.
+/// Watches all links of a network for packets that contain a mark.
 #[derive(Debug)]
 pub struct Lookout {
     socket: PacketSocket,
@@ -203,10 +195,7 @@ pub struct Lookout {
 }
 
 impl Lookout {
-    /// Starts watching. Blocks.
-    ///
-    /// # Errors
-    /// The network is not up.
+    /// Starts watching the running network in `netns`. Blocks.
     pub fn new(netns: &str, mark: &str) -> Result<Self, WatchError> {
         let (ns, links) = links(netns)?;
         let socket = netns::inside(ns.as_fd(), || PacketSocket::open(0, &TO_ONE))
@@ -215,7 +204,7 @@ impl Lookout {
         Ok(Self { socket, names, mark: mark.as_bytes().to_vec() })
     }
 
-    /// Returns the marked packets, after none came for `quiet`. Blocks.
+    /// Collects marked packets until none has arrived for `quiet`. Blocks.
     pub fn gather(&self, quiet: Duration) -> Vec<Sight> {
         let mut buffer = vec![0; 64 << 10];
         let mut seen = Vec::new();
@@ -244,13 +233,13 @@ impl Lookout {
     }
 }
 
-/// Destination of a frame, whether it carries ICMP, and the number after the mark; `None` without the mark.
+/// If a frame contains the mark, returns its destination, whether it is ICMP, and the number after the mark.
 fn marked(frame: &[u8], mark: &[u8]) -> Option<(MacAddress, bool, u32)> {
     let at = frame.windows(mark.len()).position(|window| window == mark)?;
     let digits = frame[at + mark.len()..].iter().take_while(|byte| byte.is_ascii_digit());
     let number = digits.fold(0_u32, |n, byte| n.saturating_mul(10).saturating_add(u32::from(byte - b'0')));
     let to = MacAddress(*frame.first_chunk()?);
-    // VLAN tags are between the addresses and the type.
+    // Skip any VLAN tags between the addresses and the EtherType.
     let mut packet = ETHERNET_BYTES;
     while matches!(frame.get(packet - 2..packet)?, [0x81, 0x00] | [0x88, 0xa8]) {
         packet += 4;
@@ -263,10 +252,7 @@ fn marked(frame: &[u8], mark: &[u8]) -> Option<(MacAddress, bool, u32)> {
     Some((to, is_answer, number))
 }
 
-/// Bytes received and sent by each link of a network, by name. Blocks.
-///
-/// # Errors
-/// The network is not up.
+/// Returns the bytes received and sent by each link of a running network, by name. Blocks.
 pub fn counters(netns: &str) -> Result<BTreeMap<String, (u64, u64)>, WatchError> {
     let failed = |source| WatchError::Namespace { netns: netns.to_owned(), source };
     let ns = netns::open(netns).map_err(failed)?;
@@ -275,7 +261,7 @@ pub fn counters(netns: &str) -> Result<BTreeMap<String, (u64, u64)>, WatchError>
     Ok(counted(&text))
 }
 
-/// Parses `/proc/net/dev`: name, colon, eight numbers of the received side, eight of the sent side.
+/// Parses `/proc/net/dev`, where each line has a name, a colon, eight receive counters and eight transmit counters.
 fn counted(text: &str) -> BTreeMap<String, (u64, u64)> {
     let line = |line: &str| {
         let (name, numbers) = line.split_once(':')?;

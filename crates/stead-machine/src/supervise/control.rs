@@ -1,4 +1,5 @@
-//! The other side of the lock: starts a supervisor, reads its state, ends it, and cleans up after a killed one.
+//! Controls supervisors from other processes: starts them, reads their state, stops them, and cleans up after a killed
+//! one.
 
 use crate::{
     MachineError, MachinePhase, MachineSpec, MachineState, TeardownError, backend,
@@ -19,45 +20,42 @@ use stead_model::cluster::Backend;
 use stead_model::format::Stored;
 use stead_os::PathContext;
 
-/// A supervisor writes its state at once; the rest is for an overloaded host.
+/// A supervisor normally writes its state immediately. The margin is for overloaded hosts.
 const START_PATIENCE: Duration = Duration::from_secs(30);
-/// How long a supervisor may take to remove what it made, after its machine has ended.
+/// How long a supervisor may take to clean up after its machine has exited.
 const TEARDOWN_PATIENCE: Duration = Duration::from_secs(30);
 
-/// The flag of a supervisor whose machine belongs to no cluster.
+/// The supervisor flag for a standalone machine.
 const ALONE: &str = "--alone";
-/// The flag of one that ends with its starter.
+/// The flag that makes a supervisor exit with the command that started it.
 const TIED: &str = "--tied";
-/// How long a machine that is stopping may take; its supervisor kills it after `stop_timeout_s`.
+/// How long to wait for a machine that is already stopping. Its supervisor kills it after `stop_timeout_s`.
 const FINISH_PATIENCE: Duration = Duration::from_secs(65);
 
-/// Writes `<dir>/machine.json` and starts `exe machine supervise <dir>/machine.json` detached; returns its pid once it holds
-/// the lock.
+/// Writes `<dir>/machine.json` and starts a detached supervisor for it. Returns the supervisor's PID once it holds the
+/// lock.
 ///
 /// # Errors
-/// [`MachineError::AlreadyRuns`]; [`MachineError::Teardown`] when the directory's last machine was of another backend
-/// and cannot be cleaned up; or [`MachineError::Daemon`] with the end of `supervisor.log` when it ended early.
+/// Returns [`MachineError::AlreadyRunning`], [`MachineError::Teardown`] if the directory's previous machine used
+/// another backend and cannot be cleaned up, or [`MachineError::Daemon`] if the supervisor exits during startup.
 pub fn spawn(exe: &Path, spec: &MachineSpec) -> Result<i32, MachineError> {
     let dir = &spec.dir;
-    files::private_dir(dir).at("make", dir)?;
+    files::private_dir(dir).at("create", dir)?;
     if files::is_supervised(dir) {
         return Err(MachineError::AlreadyRuns(dir.clone()));
     }
     let file = dir.join("machine.json");
-    // A machine of another backend neither uses nor removes what a killed supervisor left.
+    // A different backend would neither reuse nor remove what a killed supervisor left behind.
     if let Some(old) = files::read_json::<MachineSpec>(&file).filter(|old| old.backend != spec.backend) {
         cleanup(&old).map_err(MachineError::Teardown)?;
     }
     start(exe, dir, spec, &[])
 }
 
-/// As [`spawn`], for a machine without a cluster. If `tied` it is stopped when the calling thread ends.
-///
-/// # Errors
-/// As [`spawn`].
+/// Like [`spawn`], but for a standalone machine. If `tied` is set, the machine stops when the calling thread exits.
 pub fn spawn_alone(exe: &Path, spec: &VmSpec, tied: bool) -> Result<i32, MachineError> {
     let dir = &spec.vm.dir;
-    files::private_dir(dir).at("make", dir)?;
+    files::private_dir(dir).at("create", dir)?;
     if files::is_supervised(dir) {
         return Err(MachineError::AlreadyRuns(dir.clone()));
     }
@@ -73,13 +71,15 @@ fn start(exe: &Path, dir: &Path, spec: &impl Stored, flags: &[&str]) -> Result<i
     Ok(daemon::start(exe, &args, dir, START_PATIENCE, is_up)?)
 }
 
-/// The supervisor's state, or `None` when none holds the lock. After [`announce_end`], [`stop`] or [`kill`] the phase is
-/// [`MachinePhase::Stopping`], even before the signal has arrived.
+/// Returns the supervisor's state, or `None` if no supervisor holds the lock.
+///
+/// After [`mark_stopping`], [`stop`] or [`kill`], the phase is [`MachinePhase::Stopping`] even before the signal
+/// arrives.
 pub fn observe(dir: &Path) -> Option<MachineState> {
     if !files::is_supervised(dir) {
         return None;
     }
-    // Without its file, whoever holds the lock still runs.
+    // A supervisor that holds the lock is running, even if its state file is missing.
     let mut state = last_state(dir).or_else(|| {
         let supervisor_pid = files::supervisor(dir)?;
         Some(MachineState {
@@ -98,48 +98,40 @@ pub fn observe(dir: &Path) -> Option<MachineState> {
     Some(state)
 }
 
-/// Notes that the running machine is to end. Call it before ending the machine by other means than [`stop`], such as
-/// through its agent.
-///
-/// # Errors
-/// The note cannot be written.
+/// Records that a running machine is about to be stopped. Call this before stopping it by any means other than
+/// [`stop`], such as through its agent.
 pub fn announce_end(dir: &Path) -> Result<(), MachineError> {
-    Ok(daemon::announce_end(dir, End::Stop).at("note the end of", dir)?)
+    Ok(daemon::announce_end(dir, End::Stop).at("record the pending stop in", dir)?)
 }
 
-/// Whether a machine runs that was told to end cleanly.
+/// Returns whether a machine is still running after a graceful stop was requested.
 pub fn is_stopping(dir: &Path) -> bool {
     daemon::announced_end(dir) == Some(End::Stop) && files::is_supervised(dir)
 }
 
-/// The last state that a supervisor wrote, whether or not it lives: it has the reason why a machine ended.
+/// Returns the last state that a supervisor wrote, even if it has exited. The state includes the reason why the machine
+/// stopped.
 pub fn last_state(dir: &Path) -> Option<MachineState> {
     files::read_json(&dir.join("state.json"))
 }
 
-/// Stops the machine cleanly and waits until the supervisor is gone; after `timeout` the machine is killed. Does nothing
-/// when none runs.
-///
-/// # Errors
-/// [`MachineError::Daemon`] when even a killed one does not end.
+/// Stops a machine gracefully and waits for its supervisor to exit. Kills the machine after `timeout`. Does nothing if
+/// it is not running.
 pub fn stop(dir: &Path, timeout: Duration) -> Result<(), MachineError> {
     Ok(daemon::end(dir, End::Stop, &[(Signal::TERM, timeout), (Signal::QUIT, TEARDOWN_PATIENCE)])?)
 }
 
-/// Kills machine and supervisor at once and waits until the lock is free.
-///
-/// # Errors
-/// [`MachineError::Daemon`] when it does not end.
+/// Kills a machine and its supervisor, and waits until the lock is released.
 pub fn kill(dir: &Path) -> Result<(), MachineError> {
     Ok(daemon::end(dir, End::Kill, &[(Signal::QUIT, TEARDOWN_PATIENCE)])?)
 }
 
-/// Kills machines of one cluster and waits until their locks are free; [`cleanup_all`] has to follow. The answers are in the
-/// order of the directories.
+/// Kills machines of one cluster and waits until their locks are released. Returns one result per directory, in order.
+/// Call [`cleanup_all`] afterwards.
 pub fn kill_all(dirs: &[PathBuf]) -> Vec<Result<(), MachineError>> {
     let specs: Vec<Option<MachineSpec>> =
         dirs.iter().map(|d| files::read_json(&d.join("machine.json"))).collect();
-    // What those supervisors would remove, each for itself, `cleanup_all` removes for all at once.
+    // These supervisors can be killed outright, because `cleanup_all` does their cleanup in one batch.
     let swept =
         |spec: &Option<MachineSpec>| spec.as_ref().is_some_and(|s| backend::driver(s.backend).cleanup_ends());
     let (at_once, in_turn): (Vec<usize>, Vec<usize>) = (0..dirs.len()).partition(|i| swept(&specs[*i]));
@@ -157,27 +149,25 @@ pub fn kill_all(dirs: &[PathBuf]) -> Vec<Result<(), MachineError>> {
     results
 }
 
-/// Supervisors of machines and networks below `top` whose directories are gone, or were made again: somebody deleted them while
-/// they ran. Their machines go on.
+/// Returns the PIDs of machine and network supervisors under `top` whose directories were deleted or recreated while
+/// they ran. Their machines are still running.
 pub fn orphans(top: &Path) -> Vec<i32> {
     daemon::orphans(top)
 }
 
-/// Directories `…/clusters/NAME` of this name that supervisors run for, in whatever state directory.
+/// Returns the `…/clusters/NAME` directories, in any state directory, that have running supervisors for this cluster
+/// name.
 pub fn directories_of(cluster: &str) -> Vec<PathBuf> {
     daemon::directories_of(cluster)
 }
 
-/// Ends such supervisors, each with what it supervises. The answer is those that do not end.
+/// Stops orphaned supervisors along with their machines and networks. Returns the PIDs that did not exit.
 pub fn end_orphans(top: &Path) -> Vec<i32> {
     daemon::end_orphans(top, TEARDOWN_PATIENCE)
 }
 
-/// Finishes what an interrupted command began: a machine that is [`MachinePhase::Stopping`] is gone when this returns.
-/// Any other is left alone.
-///
-/// # Errors
-/// [`MachineError::Daemon`] when it does not end.
+/// Completes a stop that an interrupted command began. A machine in [`MachinePhase::Stopping`] has exited when this
+/// returns, and any other machine is left alone.
 pub fn finish_end(dir: &Path) -> Result<(), MachineError> {
     let Some(state) = observe(dir) else { return Ok(()) };
     if matches!(state.phase, MachinePhase::Starting | MachinePhase::Running) {
@@ -185,24 +175,21 @@ pub fn finish_end(dir: &Path) -> Result<(), MachineError> {
     }
     match daemon::announced_end(dir) {
         Some(End::Kill) => kill(dir),
-        // No note: it ended by itself and is being cleaned up.
+        // Without a marker, the machine exited on its own and is being cleaned up.
         Some(End::Stop) | None => stop(dir, FINISH_PATIENCE),
     }
 }
 
-/// Removes what a killed supervisor may have left: processes, cgroups, links, sockets. Idempotent. The machine must not
-/// run.
+/// Removes the processes, cgroups, links and sockets that a killed supervisor may have left. Idempotent. The machine
+/// must not be running.
 ///
 /// # Errors
-/// Everything that could not be removed.
+/// Reports everything that could not be removed.
 pub fn cleanup(spec: &MachineSpec) -> Result<(), TeardownError> {
     cleanup_all(std::slice::from_ref(spec))
 }
 
-/// As [`cleanup`], for machines of one cluster.
-///
-/// # Errors
-/// As [`cleanup`].
+/// Like [`cleanup`], but for several machines of one cluster.
 pub fn cleanup_all(specs: &[MachineSpec]) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     for backend in backend::ALL {
@@ -215,10 +202,8 @@ pub fn cleanup_all(specs: &[MachineSpec]) -> Result<(), TeardownError> {
     failures.into_result()
 }
 
-/// Removes what machines of one cluster keep elsewhere than on this host, disks too. [`cleanup_all`] has gone before.
-///
-/// # Errors
-/// As [`cleanup`].
+/// Deletes the data that a cluster's machines keep outside this host, including their disks. Call [`cleanup_all`]
+/// first.
 pub fn discard_all(specs: &[MachineSpec], extent: backend::Extent) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     for backend in backend::ALL {
@@ -228,10 +213,7 @@ pub fn discard_all(specs: &[MachineSpec], extent: backend::Extent) -> Result<(),
     failures.into_result()
 }
 
-/// As [`cleanup`], for a machine without a cluster.
-///
-/// # Errors
-/// As [`cleanup`].
+/// Like [`cleanup`], but for a standalone machine.
 pub fn cleanup_alone(spec: &VmSpec) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     tidy(spec.backend, &spec.vm.dir, &mut failures);
@@ -239,20 +221,18 @@ pub fn cleanup_alone(spec: &VmSpec) -> Result<(), TeardownError> {
     failures.into_result()
 }
 
-/// The lock of whoever suspends a machine. If it is free and the machine stands still, its supervisor finishes that, or undoes it.
+/// Returns the path of the lock held while a machine is being suspended. If the machine is paused and the lock is free,
+/// the supervisor completes or rolls back the suspend.
 pub fn suspending(dir: &Path) -> PathBuf {
     dir.join("suspending.lock")
 }
 
-/// The file that is there while a machine waits for room on the host's disk.
+/// Returns the path of the marker file that exists while a machine is paused because the host's disk is full.
 pub fn no_room(dir: &Path) -> PathBuf {
     dir.join("no-room")
 }
 
-/// Has a suspended machine forget where it was: its next start boots it.
-///
-/// # Errors
-/// It cannot be removed.
+/// Deletes a suspended machine's saved state, so that its next start is a normal boot.
 pub fn forget(dir: &Path) -> Result<(), MachineError> {
     let files = backend::ALL.iter().flat_map(|backend| backend::suspended_files(*backend));
     for path in files.map(|name| dir.join(name)).filter(|path| path.exists()) {
@@ -261,7 +241,7 @@ pub fn forget(dir: &Path) -> Result<(), MachineError> {
     Ok(())
 }
 
-/// Removes the files of an ended machine that are worth nothing.
+/// Deletes the runtime files of a machine that has exited.
 fn tidy(backend: Backend, dir: &Path, failures: &mut Failures) {
     for path in backend::driver(backend).litter().iter().map(|name| dir.join(name)) {
         match fs::remove_file(&path) {

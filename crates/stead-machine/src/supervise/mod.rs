@@ -1,17 +1,17 @@
-//! One process per machine: start it, watch it, start it again on reboot, take everything down with it.
+//! The supervisor: one process per machine that starts it, monitors it, restarts it on reboot and cleans up after it.
 //!
 //! ```text
 //!            prepare        boot              exit
 //! starting ----------> . ----------> running ---.--> reboot: boot again
 //!                      ^                |       |
-//!                      '----------------|-------'--> power off, or anything else ----.
+//!                      '----------------|-------'--> power off or crash -------------.
 //!                                       |                                            v
-//!                                       | SIGTERM (clean, then SIGKILL            stopping: all it made is removed
+//!                                       | SIGTERM (graceful, then SIGKILL         stopping: resources are removed
 //!                                       |   after stop_timeout_s),                   |
 //!                                       | SIGQUIT (SIGKILL)                          v
-//!                                       '-----------------------> stopping --> stopped, Ok; or failed, Err
+//!                                       '-----------------------> stopping --> stopped (Ok) or failed (Err)
 //! ```
-//! Owns the machine's directory while its lock is held. Does not own the network the machine is on.
+//! The supervisor owns the machine's directory while it holds the lock. The machine's network has its own supervisor.
 
 mod control;
 
@@ -39,22 +39,24 @@ use std::{
 use stead_os::{PathContext, chain, note};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A machine that reboots sooner than this is in a loop; the pause before its next start doubles.
+/// A machine that reboots sooner than this is in a reboot loop, and the delay before its next start doubles.
 const SHORT_LIFE: Duration = Duration::from_secs(5);
-/// The longest pause before a machine in a reboot loop starts again.
+/// The maximum delay before restarting a machine that is in a reboot loop.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// A killed machine that is not gone within this never will be: it hangs in the kernel.
+/// A killed machine that has not exited after this long is stuck in the kernel.
 const KILL_PATIENCE: Duration = Duration::from_secs(20);
 
-/// Body of `stead machine supervise FILE`: supervises the machine until it powers off or is stopped. Blocks; for the process's
-/// first thread, outside of any runtime. Whatever the outcome, all it made is gone when this returns.
+/// Implements `stead machine supervise FILE`: supervises a machine until it powers off or is stopped, then removes its
+/// resources whatever the outcome.
+///
+/// Blocks. Call it from the process's main thread, outside any runtime.
 ///
 /// # Errors
-/// [`MachineError::AlreadyRuns`] when another supervisor has it; otherwise what kept it from starting, how it crashed,
-/// or what could not be removed.
+/// Returns [`MachineError::AlreadyRunning`] if another supervisor holds the lock. Otherwise reports a failed start, a
+/// crash or a failed cleanup.
 pub fn run(mut spec: MachineSpec) -> Result<(), MachineError> {
     if spec.backend.has_kernel() && spec.accelerator.is_none() {
-        // The first release left the choice to the supervisor.
+        // Specs from the first release left the choice of accelerator to the supervisor.
         spec.accelerator = backend::accelerator(spec.backend, &backend::observe(&spec.dir));
     }
     let spec = Arc::new(spec);
@@ -68,17 +70,15 @@ pub fn run(mut spec: MachineSpec) -> Result<(), MachineError> {
     runtime(&spec.dir)?.block_on(supervise(&life, false, prepare, || cleanup(&spec)))
 }
 
-/// As [`run`], for a machine without a cluster. If `tied` it is stopped when the process that started this one ends.
-///
-/// # Errors
-/// As [`run`].
+/// Like [`run`], but for a standalone machine. If `tied` is set, the machine stops when the process that started this
+/// one exits.
 pub fn run_alone(spec: &VmSpec, tied: bool) -> Result<(), MachineError> {
     let life = Life::alone(spec, None);
     let prepare = || backend::driver(spec.backend).prepare_alone(&spec.vm, None);
     let dir = &spec.vm.dir;
     let ended = runtime(dir)?.block_on(supervise(&life, tied, prepare, || cleanup_alone(spec)));
     if tied && !daemon::has_starter() {
-        // Nobody else knows of it.
+        // The command that started the machine is gone, so nothing else would remove its directory.
         fs::remove_dir_all(dir).at("remove", dir)?;
     }
     ended
@@ -89,14 +89,14 @@ fn runtime(dir: &Path) -> Result<tokio::runtime::Runtime, MachineError> {
     Ok(runtime.at("supervise the machine in", dir)?)
 }
 
-/// The supervisor's state and the file others read it from.
+/// The supervisor's state and the file through which other processes read it.
 struct Ledger {
     path: PathBuf,
     state: MachineState,
 }
 
 impl Ledger {
-    /// A new one, with nothing started yet.
+    /// Writes the initial state, in which the machine has not started yet.
     fn open(dir: &Path) -> Result<Self, MachineError> {
         let state = MachineState {
             supervisor_pid: std::process::id() as i32,
@@ -120,7 +120,7 @@ impl Ledger {
     }
 }
 
-/// The kernel's id of the present boot of this host.
+/// Returns the host's boot ID, which changes on every reboot.
 pub fn host_boot() -> Option<String> {
     Some(fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
 }
@@ -132,7 +132,7 @@ async fn supervise(
     cleanup: impl FnOnce() -> Result<(), TeardownError>,
 ) -> Result<(), MachineError> {
     let dir = life.dir;
-    let mut wishes = Wishes::listen().at("take signals for", dir)?;
+    let mut wishes = Wishes::listen().at("install signal handlers for", dir)?;
     let _lock =
         daemon::hold(dir, tied).at("lock", dir)?.ok_or_else(|| MachineError::AlreadyRuns(dir.to_owned()))?;
     let mut ledger = Ledger::open(dir)?;
@@ -151,15 +151,17 @@ async fn supervise(
     outcome
 }
 
-/// Runs a machine that stands alone, in the foreground, until it powers off, panics or is told to end: by SIGTERM, SIGHUP or
-/// SIGINT cleanly, by SIGQUIT or a second SIGINT at once. Blocks; its directory must exist and be private.
+/// Runs a standalone machine in the foreground until it powers off, panics or is stopped. Blocks. Its directory must
+/// exist and be private.
+///
+/// SIGTERM, SIGHUP and SIGINT stop the machine gracefully. SIGQUIT or a second SIGINT kills it.
 ///
 /// # Errors
-/// What kept it from starting, or how it crashed; [`MachineError::Panicked`] if its kernel did.
+/// Reports a failed start or a crash, or [`MachineError::Panicked`] if the kernel panicked.
 pub fn run_here(spec: &VmSpec, console: &Terminal) -> Result<(), MachineError> {
     let vm = &spec.vm;
     runtime(&vm.dir)?.block_on(async {
-        let mut wishes = Wishes::listen().at("take signals for", &vm.dir)?;
+        let mut wishes = Wishes::listen().at("install signal handlers for", &vm.dir)?;
         let mut ledger = Ledger::open(&vm.dir)?;
         let plug = console.plug().map_err(MachineError::start(&vm.name))?;
         let mut machine = backend::driver(spec.backend).prepare_alone(vm, Some(plug))?;
@@ -167,18 +169,17 @@ pub fn run_here(spec: &VmSpec, console: &Terminal) -> Result<(), MachineError> {
     })
 }
 
-/// What the supervisor's loop knows of its machine.
+/// The settings that the supervisor's main loop needs.
 struct Life<'a> {
     name: &'a str,
     dir: &'a Path,
-    /// How long a clean shutdown may take.
+    /// How long a graceful shutdown may take.
     grace: Duration,
-    /// The terminal of one in the foreground.
+    /// The terminal, if the machine runs in the foreground.
     console: Option<&'a Terminal>,
 }
 
 impl<'a> Life<'a> {
-    /// That of a machine without a cluster.
     fn alone(spec: &'a VmSpec, console: Option<&'a Terminal>) -> Self {
         let vm = &spec.vm;
         Self {
@@ -190,7 +191,7 @@ impl<'a> Life<'a> {
     }
 }
 
-/// The signals to the supervisor.
+/// The signals that stop the supervisor.
 struct Wishes {
     end: tokio::signal::unix::Signal,
     hang_up: tokio::signal::unix::Signal,
@@ -200,11 +201,11 @@ struct Wishes {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Wish {
-    /// Cleanly.
+    /// Shut down gracefully.
     End,
-    /// Cleanly, and at once if it comes a second time: somebody waits at a terminal.
+    /// Shut down gracefully, or kill the machine if a shutdown is already in progress. Comes from Ctrl-C at a terminal.
     Interrupt,
-    /// At once.
+    /// Kill the machine immediately.
     Kill,
 }
 
@@ -250,11 +251,11 @@ async fn live(
                 exit = guest.exit() => break exit,
                 Ok(()) = absence.changed() => {
                     ledger.state.absence = absence.borrow_and_update().clone();
-                    // No reason to end it.
+                    // Failing to write the state is no reason to stop the machine.
                     ledger.write().unwrap_or_else(|e| note(chain(&e)));
                 }
                 wish = wishes.next() => {
-                    // It ends whether or not its state can be written.
+                    // Stop the machine even if its state cannot be written.
                     let noted = ledger.phase(MachinePhase::Stopping);
                     ledger.state.error = end(life.grace, &mut *guest, wish, wishes).await;
                     return noted;
@@ -268,7 +269,7 @@ async fn live(
                 let console = console::tail(life.dir);
                 return Err(MachineError::Crashed { name: life.name.to_owned(), why, console });
             }
-            // A kernel that panics reboots.
+            // A kernel panic shows up as a reboot.
             Exit::Reboot if life.console.is_some_and(Terminal::saw_panic) => {
                 return Err(MachineError::Panicked { name: life.name.to_owned() });
             }
@@ -285,8 +286,8 @@ async fn live(
     }
 }
 
-/// Ends a running guest: cleanly within its time, or at once if a signal asks for that, now or while it stops.
-/// The answer says why it did not end cleanly although it was to.
+/// Stops a running guest: gracefully within `grace`, or immediately if a signal requests that before or during the
+/// shutdown. Returns a message if the graceful shutdown timed out.
 async fn end(grace: Duration, guest: &mut dyn Guest, wish: Wish, wishes: &mut Wishes) -> Option<String> {
     let mut late = None;
     if wish != Wish::Kill {
@@ -297,7 +298,7 @@ async fn end(grace: Duration, guest: &mut dyn Guest, wish: Wish, wishes: &mut Wi
             tokio::select! {
                 _ = guest.exit() => return None,
                 () = &mut deadline => {
-                    let why = format!("it did not shut down within {} s, and was killed", grace.as_secs());
+                    let why = format!("the machine did not shut down within {} s and was killed", grace.as_secs());
                     note(&why);
                     late = Some(why);
                     break;

@@ -1,5 +1,5 @@
-//! Firecracker machines. Their guests run in QEMU, behind Firecracker's API ([`stead_testkit::firecracker`]); a real Firecracker
-//! takes the same requests, where there is one.
+//! Tests of Firecracker machines. The guests run in QEMU behind a fake Firecracker API
+//! ([`stead_testkit::firecracker`]). If a real Firecracker is installed, it receives the same requests.
 
 use crate::{
     Outcome, Test,
@@ -34,17 +34,17 @@ pub const TESTS: &[Test] = &[
     ("firecracker::the_real_one_takes_everything", the_real_one_takes_everything),
 ];
 
-/// Says what it sees, and powers the node off.
+/// A service that prints the node's drives and powers the node off.
 const PROBE: &str = r#"{"name":"probe","restart":"never","command":["sh","-c",
     "echo drives $(ls /dev/disk/by-serial) >/dev/console; kill -TERM 1"]}"#;
 
-/// A supervisor that finds these programs first, by other names.
+/// Returns a supervisor wrapper whose PATH resolves the given names to the given programs.
 fn supervisor(up: &Up, programs: &[(&str, &Path)]) -> PathBuf {
     let bin = up.0.dir.join("bin");
     let _ = fs::remove_dir_all(&bin);
     fs::create_dir_all(&bin).expect("a directory");
     for (name, program) in programs {
-        // A jail knows a program by the name of its file.
+        // Copy instead of linking, because the jail is named after the program's real file name.
         fs::copy(program, bin.join(name)).expect("a copy");
     }
     let supervisor = bin.join("stead");
@@ -54,7 +54,7 @@ fn supervisor(up: &Up, programs: &[(&str, &Path)]) -> PathBuf {
     supervisor
 }
 
-/// A machine, and a supervisor that finds `program` as Firecracker.
+/// Returns a machine spec and a supervisor that uses `program` as Firecracker.
 fn machine(up: &Up, image: &Image, program: &Path) -> (MachineSpec, PathBuf) {
     let supervisor = supervisor(up, &[("firecracker", program)]);
     let machine = spec(up, image);
@@ -71,21 +71,21 @@ fn a_node_of_an_image() -> Outcome {
     let (s, supervisor) = machine(&up, &image, &exe());
     supervise::spawn(&supervisor, &s).expect("spawn");
     let answers = || {
-        assert!(supervise::observe(&s.dir).is_some(), "it ended: {:?}", supervise::last_state(&s.dir));
+        assert!(supervise::observe(&s.dir).is_some(), "the machine exited: {:?}", supervise::last_state(&s.dir));
         in_netns(&up.netns(), &["ping", "-c1", "-W1", "10.88.0.2"]).status.success()
     };
-    within(BOOT, "the node to answer", answers);
-    // By ctrl-alt-del.
+    within(BOOT, "the node to respond", answers);
+    // Stopping uses Ctrl-Alt-Del.
     supervise::stop(&s.dir, Duration::from_secs(70)).expect("stop");
     gone(&s);
     assert!(console(&s).contains("services stopped"), "{}", console(&s));
-    // A guest that powers off halts, and its supervisor notices.
+    // A guest that powers off only halts, which its supervisor must detect.
     let node = s.spec_dir.join("node.json");
-    let text = fs::read_to_string(&node).expect("its spec");
+    let text = fs::read_to_string(&node).expect("read the node spec");
     let services = format!("{{\"system\":{{\"services\":[{PROBE}]}},");
-    fs::write(&node, text.replacen('{', &services, 1)).expect("its spec");
+    fs::write(&node, text.replacen('{', &services, 1)).expect("write the node spec");
     supervise::spawn(&supervisor, &s).expect("spawn again");
-    within(BOOT, "its power off", || supervise::observe(&s.dir).is_none());
+    within(BOOT, "the node to power off", || supervise::observe(&s.dir).is_none());
     gone(&s);
     assert_eq!(supervise::last_state(&s.dir).expect("a state").phase, MachinePhase::Stopped);
     assert!(console(&s).contains("drives data"), "{}", console(&s));
@@ -93,7 +93,7 @@ fn a_node_of_an_image() -> Outcome {
     Outcome::Passed
 }
 
-/// A real Firecracker on the search path, up to the start of its guest, which needs KVM.
+/// Runs a real Firecracker from PATH up to the start of the guest, which needs KVM.
 fn the_real_one() -> Outcome {
     let Some(real) = stead_os::command::find_own("firecracker").filter(|path| *path != exe()) else {
         return Outcome::Skipped("there is no firecracker on the search path".into());
@@ -106,9 +106,9 @@ fn the_real_one() -> Outcome {
     let (s, supervisor) = machine(&up, &image, &real);
     let outcome = supervise::spawn(&supervisor, &s);
     let ended = || supervise::observe(&s.dir).is_none_or(|state| state.phase == MachinePhase::Running);
-    within(BOOT, "its start or its end", ended);
+    within(BOOT, "the machine to start or exit", ended);
     if supervise::observe(&s.dir).is_none() {
-        // All requests were taken but the last.
+        // Only the last request, which starts the guest, may fail.
         let why =
             supervise::last_state(&s.dir).and_then(|state| state.error).unwrap_or(format!("{outcome:?}"));
         assert!(why.contains("InstanceStart") && why.to_lowercase().contains("kvm"), "{why}");
@@ -119,7 +119,7 @@ fn the_real_one() -> Outcome {
     Outcome::Passed
 }
 
-/// A machine without a cluster, with a kernel and a script.
+/// Returns a standalone machine that boots a kernel and runs `script`.
 fn alone(up: &Up, image: &Image, script: &str) -> VmSpec {
     let dir = up.0.dir.join("alone");
     let vm = Vm {
@@ -146,7 +146,7 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
 }
 
-/// The process that runs a machine, once it runs.
+/// Returns the PID of a running machine's VMM.
 fn process(dir: &Path) -> Option<i32> {
     supervise::observe(dir).filter(|state| state.phase == MachinePhase::Running)?.machine_pid
 }
@@ -168,16 +168,16 @@ fn a_suspended_machine_goes_on() -> Outcome {
     assert!(backend::is_suspended(&s));
     let before = said().matches("count ").count();
     supervise::spawn_alone(&supervisor, &s, false).expect("spawn again");
-    within(BOOT, "the guest to go on", || said().contains(&format!("count {}.", before + 3)));
-    assert_eq!(said().matches("count 1.").count(), 1, "it booted anew: {}", said());
-    // It goes on from there but once.
+    within(BOOT, "the guest to resume", || said().contains(&format!("count {}.", before + 3)));
+    assert_eq!(said().matches("count 1.").count(), 1, "the guest rebooted instead of resuming: {}", said());
+    // The snapshot is used only once.
     assert!(!backend::is_suspended(&s));
     supervise::kill(&s.vm.dir).expect("kill");
     up.down();
     Outcome::Passed
 }
 
-/// Locked in by the steps of this crate, and by Firecracker's own program where it is on the search path.
+/// Tests the built-in jail, and also Firecracker's `jailer` if it is installed.
 fn a_jail_holds() -> Outcome {
     let image = match Image::base() {
         Ok(image) => image,
@@ -203,34 +203,34 @@ fn a_jail_holds() -> Outcome {
             process(&s.vm.dir).is_some()
         });
         let pid = process(&s.vm.dir).expect("a process");
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("its status");
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("read the process status");
         assert!(status.contains("Uid:\t61234\t61234\t61234\t61234"), "{status}");
         assert!(status.contains("Gid:\t61235\t61235\t61235\t61235"), "{status}");
         assert!(status.contains("CapEff:\t0000000000000000") && status.contains("Groups:\t \n"), "{status}");
         let there: Vec<String> = fs::read_dir(format!("/proc/{pid}/root"))
-            .expect("its root")
+            .expect("read the process's root")
             .map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned())
             .collect();
         assert!(!there.contains(&"usr".to_owned()) && there.contains(&"drive0".to_owned()), "{there:?}");
-        let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).expect("its cgroups");
+        let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).expect("read the process's cgroups");
         assert!(groups.contains("/stead/-alone/alone-"), "{groups}");
-        let traffic = wait(backend::traffic(&s)).expect("counts");
+        let traffic = wait(backend::traffic(&s)).expect("traffic counters");
         assert_eq!((traffic.read, traffic.sent), (Bytes(4096), Some(Bytes(60))));
         wait(backend::adjust(&s, &Changed { drives: vec![0], ..Changed::default() })).expect("adjust");
-        // Nobody is left without a supervisor.
+        // The jailed process must die with its supervisor.
         stead_testkit::host::run("kill", &["-KILL", &supervisor_pid.to_string()]);
-        eventually("it to follow its supervisor", || !alive(pid));
-        eventually("its lock to be free", || supervise::observe(&s.vm.dir).is_none());
+        eventually("the VMM to exit with its supervisor", || !alive(pid));
+        eventually("the lock to be released", || supervise::observe(&s.vm.dir).is_none());
         supervise::spawn_alone(&supervisor, &s, false).expect("spawn again");
         within(BOOT, "the machine to run again", || process(&s.vm.dir).is_some());
         supervise::stop(&s.vm.dir, Duration::from_secs(20)).expect("stop");
-        eventually("its cgroups to be gone", || traces("-alone/alone-").is_empty());
+        eventually("the cgroups to be removed", || traces("-alone/alone-").is_empty());
     }
     up.down();
     Outcome::Passed
 }
 
-/// A real Firecracker takes whatever a machine can have, locked in or not, up to the start of its guest.
+/// A real Firecracker accepts every machine feature, with and without a jail, up to the start of the guest.
 fn the_real_one_takes_everything() -> Outcome {
     let Some(real) = stead_os::command::find_own("firecracker").filter(|path| *path != exe()) else {
         return Outcome::Skipped("there is no firecracker on the search path".into());
@@ -243,7 +243,7 @@ fn the_real_one_takes_everything() -> Outcome {
     let tap = format!("tq{}", std::process::id());
     ip(&["tuntap", "add", &tap, "mode", "tap"]);
     let metadata = up.0.dir.join("m.json");
-    // More than it takes unless it is asked to.
+    // This exceeds Firecracker's default metadata size limit.
     fs::write(&metadata, format!("{{\"a\":\"{}\"}}", "x".repeat(100_000))).expect("metadata");
     let rate = |amount| Some(Rate { amount, period_ms: 100, burst: 7 });
     let jailer = stead_os::command::find_own("jailer");
@@ -274,9 +274,9 @@ fn the_real_one_takes_everything() -> Outcome {
         };
         let outcome = supervise::spawn_alone(&supervisor, &s, false);
         let ended = || supervise::observe(&s.vm.dir).is_none_or(|state| state.phase == MachinePhase::Running);
-        within(BOOT, "its start or its end", ended);
+        within(BOOT, "the machine to start or exit", ended);
         if supervise::observe(&s.vm.dir).is_none() {
-            // All requests were taken but the last.
+            // Only the last request, which starts the guest, may fail.
             let why = supervise::last_state(&s.vm.dir).and_then(|state| state.error);
             let why =
                 why.unwrap_or_else(|| format!("{:?}", outcome.err().map(|e: MachineError| e.to_string())));

@@ -1,4 +1,4 @@
-//! Namespace machines with a small shell script as init: their life, their end, and leftovers.
+//! Tests the lifecycle and cleanup of namespace machines, using a small shell script as init.
 
 use crate::{
     Outcome, Test,
@@ -27,7 +27,7 @@ pub const TESTS: &[Test] = &[
     ("machine::errors_are_told", errors_are_told),
 ];
 
-/// Prints what it sees, then follows the file `command` beside its boot file.
+/// An init that prints its environment, then runs the commands written to the file `command` next to its boot file.
 const INIT: &str = r#"#!/bin/busybox sh
 dir=${2%/*}
 trap 'echo asked to end; if [ -e $dir/deaf ]; then :; else busybox poweroff -f; fi' TERM
@@ -85,7 +85,7 @@ fn spec(up: &Up, name: &str, n: u8) -> MachineSpec {
             mtu: 1400,
         }],
         netns: up.netns(),
-        // Longer than any test may take: what waits for it does not end.
+        // Longer than any test may run, so that a test hangs if it relies on this timeout.
         stop_timeout_s: 3600,
         templates: None,
         kernel_arguments: vec![],
@@ -93,7 +93,7 @@ fn spec(up: &Up, name: &str, n: u8) -> MachineSpec {
     }
 }
 
-/// A small squashfs, made once a directory.
+/// Returns a small squashfs layer, built once per directory.
 fn layer(dir: &Path) -> PathBuf {
     let (tree, file) = (dir.join("tree"), dir.join("root.squashfs"));
     if !file.exists() {
@@ -121,15 +121,15 @@ fn boots(spec: &MachineSpec) -> usize {
 
 fn gone(spec: &MachineSpec) {
     let name = format!("{}/{}", spec.cluster, spec.name);
-    eventually("the supervisor's end", || supervise::observe(&spec.dir).is_none());
-    // The lock is free a moment before the process is gone.
+    eventually("the supervisor to exit", || supervise::observe(&spec.dir).is_none());
+    // The lock is released shortly before the process exits.
     let left = || -> Vec<String> {
         traces(&name).into_iter().filter(|t| !t.starts_with("mount") && !t.contains("/layers/")).collect()
     };
-    eventually("everything of the machine to be gone", || {
+    eventually("the machine's resources to be removed", || {
         let left = left();
         if !left.is_empty() {
-            println!("still there: {left:#?}");
+            println!("leftovers: {left:#?}");
         }
         left.is_empty()
     });
@@ -147,7 +147,7 @@ fn life() -> Outcome {
     }
     let said = console(&a);
     assert!(said.contains("boot pid 1 args namespace"), "{said}");
-    // In a cgroup namespace of its own it sees itself at the top of every hierarchy.
+    // In its own cgroup namespace, init sees itself at the root of every hierarchy.
     assert!(said.contains("cgroups / \n"), "{said}");
     let state = supervise::observe(&a.dir).unwrap();
     assert_eq!((state.phase, state.boots), (MachinePhase::Running, 1));
@@ -156,7 +156,7 @@ fn life() -> Outcome {
     sh(&up.netns(), &["ping", "-c1", "-W2", "10.88.0.3"]);
     let link = sh(&up.netns(), &["ip", "-d", "link", "show", "type", "veth"]);
     assert!(link.contains("mtu 1400") && link.contains("master lan"), "{link}");
-    // Its limits, in whichever hierarchy this host has them.
+    // Check the memory limit in whichever hierarchy this host uses.
     let path = format!("stead/{}/node1", a.cluster);
     let limit = ["memory/", ""]
         .iter()
@@ -180,22 +180,22 @@ fn life() -> Outcome {
             .count(),
         1
     );
-    // Reboot: the same supervisor, a new init, the network again.
+    // A reboot keeps the supervisor, starts a new init and restores the network.
     say(&a, "reboot");
     eventually("the second boot", || boots(&a) == 2);
     eventually("the state of the second boot", || supervise::observe(&a.dir).is_some_and(|s| s.boots == 2));
     sh(&up.netns(), &["ping", "-c1", "-W2", "10.88.0.2"]);
-    // Power off from inside.
+    // Power off from inside the machine.
     say(&a, "poweroff");
     gone(&a);
     assert_eq!(supervise::last_state(&a.dir).unwrap().phase, MachinePhase::Stopped);
-    // Stopped from outside.
+    // Stop the machine from outside.
     supervise::stop(&b.dir, Duration::from_secs(10)).expect("stop");
     assert!(console(&b).contains("asked to end"));
     gone(&b);
-    supervise::stop(&b.dir, Duration::from_secs(10)).expect("stopping what does not run");
+    supervise::stop(&b.dir, Duration::from_secs(10)).expect("stop a machine that is not running");
     for s in [&a, &b] {
-        supervise::cleanup(s).expect("cleanup after a clean end");
+        supervise::cleanup(s).expect("clean up after a graceful stop");
     }
     layers::unmount_all(&a.layers_dir).expect("unmount");
     layers::unmount_all(&a.layers_dir).expect("unmount again");
@@ -227,8 +227,8 @@ fn ends() -> Outcome {
     eventually("the machine to be up a third time", || boots(&s) == 3);
     supervise::kill(&s.dir).expect("kill");
     gone(&s);
-    // One that was told to end by somebody who was killed before he sent the signal: nobody builds on it, and the next
-    // one ends it. One that nobody told to end is left alone.
+    // Simulate a command that was killed after marking the stop but before sending the signal. The machine shows as
+    // stopping, and the next command completes the stop. An unmarked machine is left alone.
     supervise::spawn(&exe(), &s).unwrap();
     eventually("the machine to be up a fourth time", || boots(&s) == 4);
     supervise::finish_end(&s.dir).expect("nothing to finish");
@@ -243,48 +243,48 @@ fn ends() -> Outcome {
     Outcome::Passed
 }
 
-/// The machine's first process. A machine may be up before its supervisor has written that down.
+/// Returns the PID of the machine's init. The machine may be up before its supervisor has recorded the PID.
 fn init_of(dir: &Path) -> i32 {
-    answer(SOON, "the machine's first process", || supervise::observe(dir)?.machine_pid)
+    answer(SOON, "the PID of the machine's init", || supervise::observe(dir)?.machine_pid)
 }
 
 fn killed_supervisor() -> Outcome {
     let up = Up::new("tst-s", |_| {});
     let s = spec(&up, "node1", 1);
     for n in 1..=3 {
-        let pid = supervise::spawn(&exe(), &s).expect("spawn over what a killed one left");
+        let pid = supervise::spawn(&exe(), &s).expect("spawn after a killed supervisor");
         eventually("the machine to be up", || boots(&s) == n);
         let init = init_of(&s.dir);
         kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
-        eventually("init to follow its supervisor", || !alive(init));
+        eventually("init to exit with its supervisor", || !alive(init));
         assert!(supervise::observe(&s.dir).is_none());
     }
     supervise::cleanup(&s).expect("cleanup");
     supervise::cleanup(&s).expect("cleanup again");
     gone(&s);
-    // Many at once: what each supervisor would have removed is removed for all.
+    // Kill several machines at once and clean them up in one batch.
     let other = spec(&up, "node2", 2);
     for machine in [&s, &other] {
-        supervise::spawn(&exe(), machine).expect("spawn for the end of all");
+        supervise::spawn(&exe(), machine).expect("spawn the machines to kill");
     }
     eventually("both machines to be up", || boots(&s) == 4 && boots(&other) == 1);
     let dirs = [s.dir.clone(), other.dir.clone(), up.0.dir.join("none")];
     assert!(supervise::kill_all(&dirs).into_iter().all(|killed| killed.is_ok()));
     assert!(dirs.iter().all(|dir| supervise::observe(dir).is_none()));
-    supervise::cleanup_all(&[s.clone(), other.clone()]).expect("cleanup of all");
+    supervise::cleanup_all(&[s.clone(), other.clone()]).expect("clean up all machines");
     gone(&s);
     gone(&other);
     layers::unmount_all(&s.layers_dir).expect("unmount");
-    // What a killed one left is cleared away though the next machine is of another backend, which knows nothing of it.
+    // A killed supervisor's leftovers are removed even if the next machine uses a different backend.
     let pid = supervise::spawn(&exe(), &s).expect("spawn once more");
     eventually("the machine to be up once more", || boots(&s) == 5);
     kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
-    eventually("the lock to be free", || supervise::observe(&s.dir).is_none());
+    eventually("the lock to be released", || supervise::observe(&s.dir).is_none());
     let without_kernel = MachineSpec { backend: Backend::Qemu, ..s.clone() };
     let _ = supervise::spawn(&exe(), &without_kernel);
     gone(&s);
     let why = supervise::last_state(&s.dir).unwrap().error.unwrap();
-    assert!(why.contains("cannot be a qemu machine"), "{why}");
+    assert!(why.contains("on the qemu backend"), "{why}");
     layers::unmount_all(&s.layers_dir).expect("unmount again");
     let name = s.cluster.to_string();
     up.down();
@@ -297,11 +297,11 @@ fn errors_are_told() -> Outcome {
     let mut s = spec(&up, "node1", 1);
     s.stead_node = "/nowhere/stead-node".into();
     let error = supervise::spawn(&exe(), &s).map(drop).map_err(|e| stead_os::chain(&e));
-    // Either it is seen to have ended early, or it was up for a moment and its last state says why.
+    // Either `spawn` sees the early exit, or the supervisor was briefly up and its last state holds the error.
     let why = match error {
         Err(text) => text,
         Ok(()) => {
-            eventually("its end", || supervise::observe(&s.dir).is_none());
+            eventually("the supervisor to exit", || supervise::observe(&s.dir).is_none());
             supervise::last_state(&s.dir).unwrap().error.unwrap()
         }
     };
@@ -309,7 +309,7 @@ fn errors_are_told() -> Outcome {
     s = spec(&up, "node1", 1);
     s.netns = "stead-nowhere".into();
     let _ = supervise::spawn(&exe(), &s);
-    eventually("its end", || supervise::observe(&s.dir).is_none());
+    eventually("the supervisor to exit", || supervise::observe(&s.dir).is_none());
     let why = supervise::last_state(&s.dir).unwrap().error.unwrap();
     assert!(why.contains("network namespace stead-nowhere"), "{why}");
     gone(&s);

@@ -1,7 +1,8 @@
-//! Machines and networks on this host's kernel, with the real tools. Needs root.
+//! Tests machines and networks on this host's kernel with the real tools. Requires root.
 //!
-//! This program is its own `stead`: started with `machine supervise FILE` or `network run FILE` it is the supervisor under
-//! test, so it has a `main` of its own, which otherwise does as cargo's harness. Called `firecracker`, it is that.
+//! The test binary also acts as `stead`: with the arguments `machine supervise FILE` or `network run FILE`, it runs the
+//! supervisor under test. When invoked as `firecracker`, it runs the fake Firecracker. Otherwise it behaves like
+//! cargo's test harness.
 
 mod firecracker;
 mod machine;
@@ -12,11 +13,10 @@ mod world;
 use libtest_mimic::{Arguments, Failed, Trial};
 use std::process::ExitCode;
 
-/// A test's outcome when it does not fail.
+/// The outcome of a test that did not fail.
 pub enum Outcome {
-    /// It passed.
     Passed,
-    /// It could not run here, for this reason.
+    /// The test cannot run on this host, for the given reason.
     Skipped(String),
 }
 
@@ -36,14 +36,14 @@ fn main() -> ExitCode {
         _ => {}
     }
     let mut arguments = Arguments::from_args();
-    // One after the other unless asked otherwise, as their needs are the host's.
+    // Run one test at a time by default, because they share the host's resources.
     arguments.test_threads.get_or_insert(1);
     let tests = network::TESTS.iter().chain(machine::TESTS).chain(vm::TESTS).chain(firecracker::TESTS);
     let trials = tests.map(|(name, test)| Trial::test(*name, || run(name, *test))).collect();
     libtest_mimic::run(&arguments, trials).exit_code()
 }
 
-/// Runs a test; a panic is its failure.
+/// Runs a test, which fails by panicking.
 fn run(name: &str, test: fn() -> Outcome) -> Result<(), Failed> {
     if !rustix::process::geteuid().is_root() {
         println!("SKIP {name}: needs root");

@@ -1,4 +1,4 @@
-//! Clusters' networks: side by side, names, leases, published ports, the way out, and what stays behind.
+//! Tests host networks: isolation between clusters, DNS, DHCP, published ports, NAT and cleanup.
 
 use crate::{
     Outcome, Test,
@@ -57,7 +57,7 @@ pub fn spec(cluster: &str, dir: &Path) -> HostNetworkSpec {
     }
 }
 
-/// A network that is always taken down and leaves nothing behind.
+/// A running network that is torn down on drop.
 pub struct Up(pub HostNetworkSpec, #[allow(dead_code)] Scratch);
 impl Up {
     pub fn new(name: &str, change: impl FnOnce(&mut HostNetworkSpec)) -> Self {
@@ -82,7 +82,7 @@ impl Up {
 }
 impl Drop for Up {
     fn drop(&mut self) {
-        // A test that failed leaves its machines running.
+        // A failed test leaves its machines running.
         for machine in std::fs::read_dir(&self.0.dir).into_iter().flatten().flatten() {
             let _ = stead_machine::supervise::kill(&machine.path());
         }
@@ -91,7 +91,7 @@ impl Drop for Up {
     }
 }
 
-/// A namespace on the cluster's bridge, like a machine's.
+/// A network namespace attached to the cluster's bridge, in place of a machine.
 struct Client(String);
 impl Client {
     fn new(up: &Up, n: usize) -> Self {
@@ -107,7 +107,7 @@ impl Client {
         sh(&client.0, &["ip", "link", "set", "eth0", "up"]);
         client
     }
-    /// With the fixed address of a node, and so with the hardware address that the network knows for it.
+    /// Assigns a node's fixed IP address, along with the MAC address that the network expects for it.
     fn with_address(self, address: &str) -> Self {
         let host: u8 =
             address.split('/').next().and_then(|a| a.rsplit(['.', ':']).next()?.parse().ok()).unwrap();
@@ -123,7 +123,7 @@ impl Drop for Client {
     }
 }
 
-/// Asks the cluster's name server, from inside `netns`.
+/// Queries the cluster's DNS server from inside `netns`.
 fn resolve(netns: &str, name: &str, v6: bool) -> Vec<std::net::IpAddr> {
     let server: std::net::IpAddr = "10.88.0.1".parse().unwrap();
     let netns = netns.to_owned();
@@ -139,7 +139,7 @@ fn resolve(netns: &str, name: &str, v6: bool) -> Vec<std::net::IpAddr> {
         socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         socket.send_to(&q, (server, 53)).unwrap();
         let mut answer = [0; 1500];
-        let n = socket.recv(&mut answer).expect("an answer");
+        let n = socket.recv(&mut answer).expect("a DNS response");
         let records = usize::from(answer[7]);
         let mut at = q.len();
         let mut found = Vec::new();
@@ -167,7 +167,7 @@ fn same_addresses_side_by_side() -> Outcome {
         let client = Client::new(up, 1).with_address("10.88.0.2/24").with_address("fd88::2/64");
         sh(&client.0, &["ping", "-c1", "-W2", "10.88.0.1"]);
         sh(&client.0, &["ping", "-c1", "-W2", "fd88::1"]);
-        // The other cluster's addresses belong to other machines.
+        // The clusters use the same addresses but cannot reach each other.
         assert!(!in_netns(&client.0, &["ping", "-c1", "-W1", "10.88.0.3"]).status.success());
     }
     assert_eq!(
@@ -176,19 +176,19 @@ fn same_addresses_side_by_side() -> Outcome {
         "a second up changed something"
     );
     a.down();
-    assert!(network::observe(&b.0).is_some_and(|s| s.ready), "one's down took the other");
+    assert!(network::observe(&b.0).is_some_and(|s| s.ready), "removing one network affected the other");
     b.down();
     Outcome::Passed
 }
 
-/// Nodes know each other by name on a network without DHCP too, where nobody gets a lease.
+/// Node names resolve on a network without DHCP, and no leases are handed out.
 fn names_without_dhcp() -> Outcome {
     let up = Up::new("tst-nd", |spec| spec.bridges[0].dhcp = false);
     assert_eq!(resolve(&up.netns(), "node2", false), ["10.88.0.3".parse::<std::net::IpAddr>().unwrap()]);
     assert_eq!(resolve(&up.netns(), "node2", true), ["fd88::3".parse::<std::net::IpAddr>().unwrap()]);
     let client = Client::new(&up, 1);
     let lease = ["busybox", "udhcpc", "-i", "eth0", "-n", "-q", "-t", "2", "-T", "1", "-s", "/bin/true"];
-    assert!(!in_netns(&client.0, &lease).status.success(), "a lease without DHCP");
+    assert!(!in_netns(&client.0, &lease).status.success(), "got a lease although DHCP is disabled");
     drop(client);
     up.down();
     Outcome::Passed
@@ -225,12 +225,12 @@ fn names_and_leases() -> Outcome {
     let _ = lease;
     let web1 = resolve(&up.netns(), "web1", false);
     assert!(web1.len() == 1 && web1[0].to_string().starts_with("10.88.0."), "{web1:?}");
-    assert!(web1[0] >= "10.88.0.100".parse::<std::net::IpAddr>().unwrap(), "{web1:?} may become a node's");
-    // It makes itself an IPv6 address out of the router's advertisement, which then has its name too.
-    eventually("an address by autoconfiguration", || {
+    assert!(web1[0] >= "10.88.0.100".parse::<std::net::IpAddr>().unwrap(), "{web1:?} is in the range reserved for nodes");
+    // The client configures an IPv6 address by SLAAC, which then resolves under the same name.
+    eventually("a SLAAC address", || {
         sh(&client.0, &["ip", "-6", "addr", "show", "dev", "eth0"]).contains("fd88::")
     });
-    eventually("the name of an autoconfigured address", || {
+    eventually("the SLAAC address to resolve", || {
         !resolve(&up.netns(), &format!("web1.{domain}"), true).is_empty()
     });
     drop(client);
@@ -238,7 +238,7 @@ fn names_and_leases() -> Outcome {
     Outcome::Passed
 }
 
-/// A server inside the cluster that answers with what it got once the client is done sending.
+/// Starts a server inside the cluster that echoes a request after the client has finished sending.
 fn echo_after_end(netns: &str, addr: &str) -> std::thread::JoinHandle<()> {
     let (netns, addr) = (netns.to_owned(), addr.to_owned());
     let (ready, is_ready) = std::sync::mpsc::channel();
@@ -276,7 +276,7 @@ fn published_ports() -> Outcome {
         others: vec![],
         identity: None,
     };
-    // Nobody listens on port 81, and nobody has the second address.
+    // Nothing listens on port 81, and the second address is unassigned.
     let mut either = publish("127.0.0.2:0", "10.88.0.1:81");
     either.others = ["10.88.0.77:80", "10.88.0.1:80"].map(|a| a.parse().unwrap()).into();
     let up = Up::new("tst-p", |s| {
@@ -287,16 +287,16 @@ fn published_ports() -> Outcome {
     assert!(at.port() != 0 && v6.is_ipv6());
     let server = echo_after_end(&up.netns(), "10.88.0.1:80");
     round_trip(at);
-    // The first of its targets that answers.
+    // The connection fails over to the first target that responds.
     round_trip(either);
-    // Nobody listens there: the client is told so and not left waiting.
+    // If the target refuses, the client gets a reset instead of waiting.
     let mut refused = TcpStream::connect(v6).unwrap();
     refused.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    assert!(refused.read(&mut [0]).is_err(), "an answer from nobody");
-    // A killed supervisor comes back on the same ports, without dnsmasq standing in the way.
+    assert!(refused.read(&mut [0]).is_err(), "expected a connection reset");
+    // After a kill, a new supervisor reuses the same ports and is not blocked by the old dnsmasq.
     let pid = rustix::process::Pid::from_raw(state.supervisor_pid).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
-    eventually("the supervisor's death", || network::observe(&up.0).is_none());
+    eventually("the supervisor to exit", || network::observe(&up.0).is_none());
     let again = network::up(&exe(), &up.0).unwrap();
     assert_eq!(again.listening, state.listening);
     round_trip(at);
@@ -380,7 +380,7 @@ fn killed_and_changed() -> Outcome {
     kill(first[0]);
     eventually("another dnsmasq", || dnsmasq().len() == 1 && dnsmasq() != first);
     eventually("the network to be ready again", || network::observe(&up.0).is_some_and(|s| s.ready));
-    // A new node is known without another supervisor.
+    // Adding a node does not restart the supervisor.
     let before = network::observe(&up.0).unwrap().supervisor_pid;
     up.0.bridges[0].hosts.push(HostEntry {
         name: "node9".parse().unwrap(),
@@ -390,7 +390,7 @@ fn killed_and_changed() -> Outcome {
     let state = network::up(&exe(), &up.0).unwrap();
     assert_eq!(state.supervisor_pid, before);
     assert_eq!(resolve(&up.netns(), "node9", false).len(), 1);
-    // Nor is anybody asked for its hardware address, until it is gone.
+    // The node has a permanent neighbour entry until it is removed.
     let known = || sh(&up.netns(), &["ip", "neigh", "show", "dev", "lan", "nud", "permanent"]);
     assert!(
         known().contains("10.88.0.10 lladdr 02:00:00:00:00:09") && known().contains("fd88::2 "),
@@ -401,14 +401,14 @@ fn killed_and_changed() -> Outcome {
     network::up(&exe(), &up.0).unwrap();
     let known = sh(&up.netns(), &["ip", "neigh", "show", "dev", "lan", "nud", "permanent"]);
     assert!(!known.contains("10.88.0.10 ") && known.contains("10.88.0.4 "), "{known}");
-    // With the supervisor dnsmasq goes; the namespace stays for `down` or `up`.
+    // dnsmasq exits with the supervisor. The namespace stays until `down` or the next `up`.
     kill(before);
-    eventually("dnsmasq to follow its supervisor", || dnsmasq().is_empty());
+    eventually("dnsmasq to exit with its supervisor", || dnsmasq().is_empty());
     up.down();
     Outcome::Passed
 }
 
-/// A name server in a namespace that knows one address for every name; until it is dropped.
+/// A DNS server in a namespace that resolves every name to one address. It stops on drop.
 struct NameServer(Arc<AtomicBool>, Option<std::thread::JoinHandle<()>>);
 impl NameServer {
     fn start(netns: &str, at: std::net::IpAddr, address: [u8; 4]) -> Self {
@@ -423,7 +423,7 @@ impl NameServer {
             let mut question = [0; 512];
             while still.load(Ordering::Relaxed) {
                 let Ok((length, from)) = socket.recv_from(&mut question) else { continue };
-                // One question and one answer; what the question had more (EDNS) is left out.
+                // Echo the question without any EDNS record, and append one answer.
                 let name = question[12..length].iter().position(|b| *b == 0).unwrap();
                 let mut answer = question[..12 + name + 5].to_vec();
                 answer[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0]);
@@ -443,7 +443,7 @@ impl Drop for NameServer {
     }
 }
 
-/// A private host with a private outside network: this test must not touch the real host's network.
+/// Uses a private namespace as the host and another as the internet, so that the real host's network is untouched.
 fn way_out() -> Outcome {
     if Command::new("nft").arg("--version").stdout(Stdio::null()).status().is_err() {
         return Outcome::Skipped("nft is not installed".into());
@@ -460,7 +460,7 @@ fn way_out() -> Outcome {
     ip(&["netns", "add", &host]);
     ip(&["netns", "add", &outside]);
     let gone = Gone(vec![host.clone(), outside.clone()]);
-    // A new namespace begins with what the host's own says, and Docker or podman may have turned forwarding on there.
+    // A new namespace inherits the host's setting, and Docker or Podman may have enabled forwarding there.
     sh(&host, &["sh", "-c", "echo 0 >/proc/sys/net/ipv4/ip_forward"]);
     sh(&host, &["ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", &outside]);
     for (ns, address) in [(&host, "192.0.2.2/24"), (&outside, "192.0.2.1/24")] {
@@ -489,7 +489,7 @@ fn way_out() -> Outcome {
     assert_eq!(forwarding().trim(), "1");
     assert_eq!(sh(&host, &["nft", "list", "tables"]).lines().count(), 2);
 
-    // Names of the outside come from the host's name server, wherever that is; also those under the cluster's own name.
+    // External names are resolved by the host's name server, even if they are under the cluster's domain.
     sh(&host, &["ip", "link", "set", "lo", "up"]);
     let said = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let first =
@@ -504,15 +504,15 @@ fn way_out() -> Outcome {
     assert_eq!(resolve(&a.netns(), "node2", false), [std::net::IpAddr::from([10, 88, 0, 3])]);
     drop(server);
 
-    // The host changes to another interface.
+    // The host's default route moves to another interface.
     sh(&host, &["ip", "link", "add", "eth1", "type", "veth", "peer", "name", "eth1", "netns", &outside]);
     sh(&host, &["ip", "link", "set", "eth1", "up"]);
     sh(&host, &["ip", "route", "replace", "default", "via", "192.0.2.1", "dev", "eth1", "onlink"]);
-    eventually("forwarding on the new way out", || {
+    eventually("forwarding on the new egress interface", || {
         sh(&host, &["cat", "/proc/sys/net/ipv4/conf/eth1/forwarding"]).trim() == "1"
     });
 
-    // A firewall as Docker makes it.
+    // Install a firewall like Docker's.
     sh(&host, &["nft", "add table ip filter"]);
     sh(&host, &["nft", "add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }"]);
     let c = nat("tst-w");

@@ -1,6 +1,6 @@
-//! QEMU machines, emulated where there is no KVM, with a real kernel out of an image store.
+//! Tests QEMU machines with a real kernel from an image store. They use emulation if KVM is unavailable.
 //!
-//! `STEAD_TEST_STORE` names the store; it must hold the image `base`.
+//! `STEAD_TEST_STORE` must point to a store that contains the image `base`.
 
 use crate::{
     Outcome, Test,
@@ -25,10 +25,10 @@ use stead_model::{Bytes, Digest, Manifest, cluster::Backend};
 
 pub const TESTS: &[Test] = &[("vm::life", life), ("vm::a_node_of_an_image", a_node_of_an_image)];
 
-/// Emulated, on a machine that does much else at the same time.
+/// The boot timeout, which allows for emulation on a busy host.
 pub const BOOT: Duration = Duration::from_secs(180);
 
-/// A shell on the serial console; it says what devices it has first.
+/// An init that lists its PCI devices and then runs a shell on the serial console.
 const INIT: &str = "echo \"pci $(cat /sys/bus/pci/devices/*/device | sort | uniq -c | tr '\\n' ' ')\"
 echo the shell is up
 exec sh
@@ -105,14 +105,14 @@ fn shells(spec: &MachineSpec) -> usize {
     console(spec).matches("the shell is up").count()
 }
 
-/// Types a line on the serial console, again every second until it has had its effect: a shell that is just starting
-/// throws away what was typed before.
+/// Types a line on the serial console every second until `done` returns true. A shell that is still starting discards
+/// earlier input.
 fn type_until(spec: &MachineSpec, line: &str, what: &str, done: impl Fn() -> bool) {
     let mut typed: Option<Instant> = None;
     within(BOOT, what, || {
         if typed.is_none_or(|t| t.elapsed() > Duration::from_secs(1)) {
             typed = Some(Instant::now());
-            // Gone when the guest is: then it had its effect.
+            // The socket disappears when the guest exits, which is the intended effect.
             if let Ok(mut console) = UnixStream::connect(spec.dir.join("console.sock")) {
                 let _ = console.write_all(format!("{line}\n").as_bytes());
                 let _ = console.set_read_timeout(Some(Duration::from_millis(200)));
@@ -124,12 +124,12 @@ fn type_until(spec: &MachineSpec, line: &str, what: &str, done: impl Fn() -> boo
 }
 
 pub fn gone(spec: &MachineSpec) {
-    eventually(&format!("the supervisor's end; its console: {}", console(spec)), || {
+    eventually(&format!("the supervisor to exit; console: {}", console(spec)), || {
         supervise::observe(&spec.dir).is_none()
     });
     let dir = spec.dir.display().to_string();
-    // The lock is free a moment before the process is gone.
-    eventually("everything of the machine to be gone", || traces(&dir).is_empty());
+    // The lock is released shortly before the process exits.
+    eventually("the machine's resources to be removed", || traces(&dir).is_empty());
     let links = sh(&spec.netns, &["ip", "-br", "link", "show", "type", "tun"]);
     assert_eq!(links, "", "a tap was left behind");
 }
@@ -144,7 +144,7 @@ fn life() -> Outcome {
     s.initrd = Some(stead_testkit::initrd::of_script(&up.0.dir, INIT));
     supervise::spawn(&exe(), &s).expect("spawn");
     within(BOOT, "the guest's shell", || shells(&s) == 1);
-    // Virtio over PCI: a drive for each layer, the spec and the disk (1001), a NIC (1000), random numbers (1005).
+    // Expect virtio PCI devices: a drive (1001) for each layer, the spec and the disk, a NIC (1000) and an RNG (1005).
     let drives = s.layers.len() + 2;
     let seen = console(&s);
     assert!(
@@ -152,7 +152,7 @@ fn life() -> Outcome {
         "{seen}"
     );
     let first = supervise::observe(&s.dir).unwrap();
-    // A reset from inside starts a new QEMU under the same supervisor.
+    // A guest reset starts a new QEMU under the same supervisor.
     let pid = first.machine_pid;
     type_until(&s, "/bin/busybox reboot -f", "the reboot", || {
         supervise::observe(&s.dir).is_some_and(|x| x.machine_pid != pid)
@@ -162,22 +162,22 @@ fn life() -> Outcome {
     let second = supervise::observe(&s.dir).unwrap();
     assert_eq!(second.supervisor_pid, first.supervisor_pid);
     assert_ne!(second.machine_pid, first.machine_pid);
-    // Power off from inside.
+    // Power off from inside the guest.
     type_until(&s, "/bin/busybox poweroff -f", "power off", || supervise::observe(&s.dir).is_none());
     gone(&s);
     assert_eq!(supervise::last_state(&s.dir).unwrap().phase, MachinePhase::Stopped);
-    // A shell has no ear for the power button: it is killed after its time.
+    // The shell ignores the power button, so the machine is killed after its timeout.
     supervise::spawn(&exe(), &s).expect("spawn again");
     within(BOOT, "the third boot", || shells(&s) == 3);
     supervise::stop(&s.dir, Duration::from_secs(20)).expect("stop");
     gone(&s);
-    // A killed supervisor takes QEMU with it.
+    // QEMU dies with its supervisor.
     let pid = supervise::spawn(&exe(), &s).expect("spawn once more");
     let qemu = || supervise::observe(&s.dir)?.machine_pid;
     eventually("a running QEMU", || qemu().is_some());
     let qemu = qemu().unwrap();
     kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
-    eventually("QEMU to follow its supervisor", || !alive(qemu));
+    eventually("QEMU to exit with its supervisor", || !alive(qemu));
     supervise::cleanup(&s).expect("cleanup");
     gone(&s);
     up.down();
@@ -196,8 +196,8 @@ fn a_node_of_an_image() -> Outcome {
     let answers = |address: &str| {
         crate::world::in_netns(&up.netns(), &["ping", "-c1", "-W1", address]).status.success()
     };
-    within(BOOT, "the node to answer over IPv4", || answers("10.88.0.2"));
-    eventually("the node to answer over IPv6", || answers("fd88::2"));
+    within(BOOT, "the node to respond over IPv4", || answers("10.88.0.2"));
+    eventually("the node to respond over IPv6", || answers("fd88::2"));
     supervise::stop(&s.dir, Duration::from_secs(30)).expect("stop");
     gone(&s);
     let initrd = fs::read(s.initrd.as_ref().unwrap()).unwrap();

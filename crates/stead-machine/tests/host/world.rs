@@ -1,4 +1,4 @@
-//! Small helpers of these tests; what is on the host and how one waits is the test kit's.
+//! Helpers for the host tests. Leftover checks and polling come from `stead-testkit`.
 
 use std::{
     fs,
@@ -10,17 +10,17 @@ pub use stead_testkit::{
     wait::{SOON, answer, eventually, within},
 };
 
-/// Names in tests carry this process' id, so that two checkouts can test at once.
+/// Appends this process's ID to a name, so that two checkouts can run tests at the same time.
 pub fn unique(name: &str) -> String {
     format!("{name}-{}", std::process::id())
 }
 
-/// The program under test: this one.
+/// Returns the path of this test binary, which also acts as the supervisor.
 pub fn exe() -> PathBuf {
     std::env::current_exe().expect("own path")
 }
 
-/// Whether a process runs; one that has ended and only waits for its parent to notice does not.
+/// Returns whether a process is running. Zombies do not count.
 pub fn alive(pid: i32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/stat"))
         .is_ok_and(|stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X'])))
@@ -31,19 +31,19 @@ pub fn in_netns(netns: &str, argv: &[&str]) -> Output {
     Command::new("ip").args(["netns", "exec", netns]).args(argv).output().expect("ip netns exec")
 }
 
-/// As [`in_netns`], demanding success; answers standard output.
+/// Like [`in_netns`], but asserts success and returns standard output.
 pub fn sh(netns: &str, argv: &[&str]) -> String {
     let out = in_netns(netns, argv);
     assert!(out.status.success(), "{argv:?}: {}", String::from_utf8_lossy(&out.stderr));
     String::from_utf8_lossy(&out.stdout).into_owned()
 }
 
-/// Runs `ip` on the host, demanding success.
+/// Runs `ip` on the host and asserts success.
 pub fn ip(args: &[&str]) {
     run("ip", args);
 }
 
-/// A directory for a cluster that goes when dropped; its path carries the cluster's name.
+/// A temporary directory for a cluster, removed on drop. Its path contains the cluster's name.
 pub struct Scratch {
     pub path: PathBuf,
 }

@@ -1,46 +1,43 @@
-//! Injected faults.
+//! Faults that tests can inject into the fake server.
 
 use std::{
     sync::{Mutex, PoisonError},
     time::Duration,
 };
 
-/// A fault to inject, a given number of times.
+/// A fault to inject into matching requests or operations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// A request is not answered: its connection is closed.
+    /// Close the connection without responding.
     Drop {
-        /// Part of its first line: `POST /1.0/instances/c1`.
+        /// A substring of the request line, such as `POST /1.0/instances/c1`.
         request: String,
-        /// Whether the server first performs the request.
+        /// Whether the server performs the request before closing the connection.
         after_acting: bool,
     },
-    /// A request is refused.
+    /// Respond with an error.
     Refuse {
-        /// Part of its first line.
+        /// A substring of the request line.
         request: String,
-        /// HTTP status.
+        /// The HTTP status code.
         code: u16,
-        /// The message.
         message: String,
     },
-    /// An operation takes this long.
+    /// Delay an operation.
     Delay {
-        /// Part of its description, or the name of its instance.
+        /// A substring of the operation's description, or the name of its instance.
         operation: String,
-        /// How long.
         by: Duration,
     },
-    /// An operation succeeds although a fault that was injected later fits it.
+    /// Let an operation succeed even if a later injected fault matches it.
     Spare {
-        /// Part of its description, or the name of its instance.
+        /// A substring of the operation's description, or the name of its instance.
         operation: String,
     },
-    /// An operation fails without any change.
+    /// Fail an operation without changing anything.
     Fail {
-        /// Part of its description, or the name of its instance.
+        /// A substring of the operation's description, or the name of its instance.
         operation: String,
-        /// The message.
         message: String,
     },
 }
@@ -55,7 +52,7 @@ impl Faults {
     pub fn clear(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
-    /// The first matching fault, consumed once.
+    /// Returns the first matching fault and decrements its remaining count.
     fn take(&self, fits: impl Fn(&Fault) -> bool) -> Option<Fault> {
         let mut faults = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let at = faults.iter().position(|(fault, times)| *times > 0 && fits(fault))?;
@@ -68,7 +65,7 @@ impl Faults {
             Fault::Delay { .. } | Fault::Spare { .. } | Fault::Fail { .. } => false,
         })
     }
-    /// Duration of an operation, and its failure if it fails.
+    /// Returns the delay to apply to an operation, and its error message if it must fail.
     pub fn for_operation(
         &self,
         description: &str,

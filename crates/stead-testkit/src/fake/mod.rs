@@ -1,4 +1,4 @@
-//! A cluster in memory that speaks HTTP over a real unix socket.
+//! An in-memory Incus or LXD cluster that serves HTTP on a real Unix socket.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), stead_incus::Error> {
@@ -12,8 +12,8 @@
 //! # }
 //! ```
 //!
-//! Owns a model of members, groups, projects, profiles, images, instances, snapshots, operations, events and warnings.
-//! Runs nothing: a started instance only has that status, and no commands or files.
+//! It models members, groups, projects, profiles, images, instances, snapshots, operations, events and warnings. It
+//! runs nothing: starting an instance only changes its status, and instances have no commands or files.
 
 mod faults;
 mod model;
@@ -39,16 +39,16 @@ use stead_incus::{
 };
 use tokio::sync::{broadcast, watch};
 
-/// Events kept for a slow listener.
+/// The number of events buffered for a slow subscriber.
 const BACKLOG: usize = 4096;
 
-/// Configuration of a fake.
+/// Configures a [`Fake`] before it starts.
 #[derive(Debug)]
 pub struct FakeBuilder {
     world: World,
 }
 
-/// A running fake. Dropping it removes it with everything it contains.
+/// A running fake server. Dropping it stops the server and discards its state.
 #[derive(Debug)]
 pub struct Fake {
     shared: Arc<Shared>,
@@ -62,7 +62,7 @@ pub(crate) struct Shared {
     inner: Mutex<Inner>,
     faults: faults::Faults,
     events: broadcast::Sender<Value>,
-    /// Counts restarts: connections from before a restart end.
+    /// Incremented on each halt, which closes the existing connections.
     life: watch::Sender<u64>,
     requests: Mutex<Vec<String>>,
 }
@@ -83,7 +83,7 @@ impl FakeBuilder {
     #[must_use]
     pub fn member(mut self, name: &str, size: MemberSize) -> Self {
         let number = self.world.members.len() + 1;
-        // Three members have the database, as by the servers' defaults; the next two are standbys.
+        // As with the servers' defaults, three members hold the database and the next two are standbys.
         let roles = match number {
             1 => vec!["database-leader".to_owned(), "database".to_owned()],
             2 | 3 => vec!["database".to_owned()],
@@ -107,13 +107,13 @@ impl FakeBuilder {
         }
         self
     }
-    /// Sets the driver of its storage pool; the default is btrfs.
+    /// Sets the storage pool's driver. The default is btrfs.
     #[must_use]
     pub fn pool_driver(mut self, driver: &str) -> Self {
         self.world.pool_driver = driver.to_owned();
         self
     }
-    /// Adds an API extension that this engine's version in Debian lacks.
+    /// Adds an API extension that Debian's version of the engine lacks.
     #[must_use]
     pub fn with(mut self, feature: Feature) -> Self {
         if let Some(extension) = feature.extension(self.world.dialect) {
@@ -128,10 +128,7 @@ impl FakeBuilder {
         self.world.extensions.retain(|e| Some(e.as_str()) != extension);
         self
     }
-    /// Starts the server. Needs a tokio runtime.
-    ///
-    /// # Panics
-    /// A temporary directory or socket cannot be created.
+    /// Starts the server. Requires a Tokio runtime.
     pub fn start(self) -> Fake {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let socket = directory.path().join("unix.socket");
@@ -161,7 +158,7 @@ impl Shared {
     }
     fn tell(&self, kind: &str, project: &str, metadata: Value) {
         let timestamp = &metadata["updated_at"];
-        // There may be no listener.
+        // Sending fails if there are no subscribers.
         let _ = self.events.send(json!({
             "type": kind,
             "timestamp": if timestamp.is_null() { model::NEVER.into() } else { timestamp.clone() },
@@ -173,7 +170,7 @@ impl Shared {
 }
 
 impl Fake {
-    /// A server without members: not clustered.
+    /// Configures a standalone server with no cluster members.
     pub fn server(dialect: Dialect) -> FakeBuilder {
         let extensions = Feature::ALL
             .iter()
@@ -184,26 +181,22 @@ impl Fake {
             .collect();
         FakeBuilder { world: World::new(dialect, extensions) }
     }
-    /// A cluster of members `node1`, `node2`, … of the same size.
+    /// Configures a cluster of equally sized members named `node1`, `node2` and so on.
     pub fn cluster(dialect: Dialect, members: usize) -> FakeBuilder {
         (1..=members).fold(Self::server(dialect), |builder, n| {
             builder.member(&format!("node{n}"), MemberSize::default())
         })
     }
 
-    /// Where it listens.
     pub fn endpoint(&self) -> Endpoint {
         Endpoint::Unix(self.socket.clone())
     }
-    /// A client of it.
-    ///
-    /// # Panics
-    /// Never: a unix socket needs no identity.
+    /// Returns a new client for this server.
     pub fn client(&self) -> Client {
         Client::new(self.dialect, self.endpoint()).expect("a client of a unix socket")
     }
 
-    /// Injects a fault, `times` times.
+    /// Injects a fault that triggers `times` times.
     pub fn inject(&self, fault: Fault, times: u32) {
         self.shared.faults.add(fault, times);
     }
@@ -211,13 +204,13 @@ impl Fake {
     pub fn clear_faults(&self) {
         self.shared.faults.clear();
     }
-    /// Every request so far: `POST /1.0/instances?project=default`.
+    /// Returns the request line of every request so far, such as `POST /1.0/instances?project=default`.
     pub fn requests(&self) -> Vec<String> {
         self.shared.requests.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Stops the server as if killed: connections break, nothing listens, and running operations are lost without
-    /// effect.
+    /// Stops the server as if it were killed. Connections break, the socket is removed, and running operations are lost
+    /// without taking effect.
     pub fn halt(&self) {
         if let Some(listener) = self.listener.lock().unwrap_or_else(PoisonError::into_inner).take() {
             listener.abort();
@@ -230,10 +223,7 @@ impl Fake {
         }
         self.shared.life.send_modify(|life| *life += 1);
     }
-    /// Starts the server again, with its database and without its operations. It starts instances with `boot.autostart`.
-    ///
-    /// # Panics
-    /// Its socket cannot be created.
+    /// Restarts the server, keeping its database but not its operations. Instances with `boot.autostart` are started.
     pub fn resume(&self) {
         self.shared.lock().world.autostart();
         let listener = tokio::net::UnixListener::bind(&self.socket).expect("a unix socket");
@@ -277,15 +267,15 @@ impl Fake {
             p.instances.remove(instance);
         }
     }
-    /// Puts a volume there without asking the API.
+    /// Adds a volume without using the API.
     pub fn put_volume(&self, volume: Volume) {
         self.shared.lock().world.volumes.push(volume);
     }
-    /// Removes all volumes of that name that are no instance's.
+    /// Removes all volumes with this name that do not belong to an instance.
     pub fn remove_volumes(&self, name: &str) {
         self.shared.lock().world.volumes.retain(|v| v.name != name);
     }
-    /// Stops or freezes an instance, or whatever else its status may be, without asking the API.
+    /// Sets an instance's status, such as `Stopped` or `Frozen`, without using the API.
     pub fn set_status(&self, project: &str, instance: &str, status: &'static str) {
         let mut inner = self.shared.lock();
         let found = inner.world.projects.get_mut(project).and_then(|p| p.instances.get_mut(instance));
@@ -293,7 +283,7 @@ impl Fake {
             i.status = status;
         }
     }
-    /// Sets what an instance uses while it runs.
+    /// Sets an instance's resource usage.
     pub fn set_usage(&self, project: &str, instance: &str, usage: Usage) {
         let mut inner = self.shared.lock();
         let found = inner.world.projects.get_mut(project).and_then(|p| p.instances.get_mut(instance));
@@ -318,16 +308,16 @@ impl Fake {
         });
         inner.world.warnings.insert(uuid, warning);
     }
-    /// Hardware addresses with which two instances ran at the same time.
+    /// Returns the MAC addresses that two running instances have used at the same time.
     pub fn collisions(&self) -> Vec<String> {
         self.shared.lock().world.collisions.clone()
     }
-    /// Names of all instances of a project, without using the API.
+    /// Returns the names of a project's instances, without using the API.
     pub fn names(&self, project: &str) -> Vec<String> {
         let inner = self.shared.lock();
         inner.world.projects.get(project).into_iter().flat_map(|p| p.instances.keys().cloned()).collect()
     }
-    /// Member and status of an instance, without using the API.
+    /// Returns an instance's member and status, without using the API.
     pub fn whereabouts(&self, project: &str, instance: &str) -> Option<(String, String)> {
         let inner = self.shared.lock();
         let i = inner.world.projects.get(project)?.instances.get(instance)?;
@@ -341,7 +331,7 @@ impl Drop for Fake {
     }
 }
 
-/// Config of a request's body.
+/// Extracts the `config` map from a request body.
 fn config_of(body: &Value) -> Config {
     map(&body["config"])
 }

@@ -1,4 +1,4 @@
-//! The state of the fake cluster, and its JSON as the real servers write it.
+//! The state of the fake cluster, and its JSON in the form that the real servers use.
 
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
@@ -8,14 +8,13 @@ use stead_incus::{
     types::{Config, Devices},
 };
 
-/// The size of a member; its usage is the sum of its instances'.
+/// A member's capacity. Its usage is the sum over its instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberSize {
-    /// CPU threads.
+    /// The number of CPU threads.
     pub cpus: u32,
-    /// Memory.
     pub memory_mib: u64,
-    /// Size of its storage pool.
+    /// The size of the member's storage pool.
     pub disk_gib: u64,
 }
 
@@ -25,14 +24,12 @@ impl Default for MemberSize {
     }
 }
 
-/// What a running instance uses.
+/// The resource usage of a running instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// Memory.
     pub memory_mib: u64,
-    /// Disk.
     pub disk_mib: u64,
-    /// CPU time since its start.
+    /// The CPU time used since the instance started.
     pub cpu_ns: u64,
 }
 
@@ -108,7 +105,7 @@ pub(super) struct Instance {
     pub devices: Devices,
     pub profiles: Vec<String>,
     pub created_at: String,
-    /// When it was last started.
+    /// When the instance was last started.
     pub last_used_at: String,
     pub snapshots: BTreeMap<String, Snapshot>,
     pub usage: Usage,
@@ -124,31 +121,26 @@ pub(super) struct Snapshot {
     pub profiles: Vec<String>,
 }
 
-/// A volume of its own, or what is left of an instance's.
+/// A custom volume, or a volume left behind by an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
-    /// Its project.
     pub project: String,
-    /// Its member.
     pub member: String,
-    /// Its name.
     pub name: String,
-    /// What it is.
     pub kind: VolumeKind,
 }
 
-/// What a volume is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VolumeKind {
-    /// Attached to instances.
+    /// A custom volume, which can be attached to instances.
     Custom,
-    /// Left over of an instance, and in the database.
+    /// An instance's leftover volume that is still in the database.
     LeftOver,
-    /// Left over of an instance, and on the disk alone.
+    /// An instance's leftover volume that exists only on disk.
     Hidden,
 }
 
-/// By which templates a start changes files.
+/// The config key that selects which image templates are applied at the next start.
 pub(super) const TEMPLATE: &str = "volatile.apply_template";
 const HWADDR: &str = "volatile.eth0.hwaddr";
 
@@ -157,7 +149,7 @@ pub(super) const NEVER: &str = "0001-01-01T00:00:00Z";
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// The whole cluster, except its running operations.
+/// The state of the cluster, except for its running operations.
 #[derive(Debug)]
 pub(super) struct World {
     pub dialect: Dialect,
@@ -167,11 +159,11 @@ pub(super) struct World {
     pub groups: BTreeMap<String, Group>,
     pub projects: BTreeMap<String, Project>,
     pub warnings: BTreeMap<String, Value>,
-    /// Volumes besides those of instances.
+    /// The volumes that do not belong to an existing instance.
     pub volumes: Vec<Volume>,
-    /// Driver of its one storage pool.
+    /// The driver of the only storage pool.
     pub pool_driver: String,
-    /// Hardware addresses that two instances had at the same time while they ran.
+    /// The MAC addresses that two running instances have used at the same time.
     pub collisions: Vec<String>,
     ticks: u64,
 }
@@ -215,7 +207,7 @@ impl World {
         }
     }
 
-    /// Its own clock, which advances one second at each reading, so that runs are deterministic.
+    /// Returns the fake time, which advances one second per call so that runs are deterministic.
     pub fn now(&mut self) -> String {
         self.ticks += 1;
         let t = self.ticks;
@@ -229,7 +221,7 @@ impl World {
         self.members.len() > 1 || self.config.contains_key("cluster.https_address")
     }
 
-    /// Settings that the servers give each new instance.
+    /// Adds the volatile keys that the servers set on every new instance.
     pub fn identify(&mut self, config: &mut Config) {
         let id = self.uuid();
         let octets: Vec<&str> = (0..3).map(|n| &id[id.len() - 6 + n * 2..id.len() - 4 + n * 2]).collect();
@@ -241,7 +233,7 @@ impl World {
             config.entry(key.to_owned()).or_insert(value);
         }
     }
-    /// An instance has started.
+    /// Marks an instance as running and records any MAC address collision.
     pub fn started(&mut self, project: &str, name: &str) {
         let Some(i) = self.projects.get_mut(project).and_then(|p| p.instances.get_mut(name)) else { return };
         i.status = "Running";
@@ -253,14 +245,14 @@ impl World {
             self.collisions.push(address);
         }
     }
-    /// An engine notes the time before it starts an instance, whatever comes of that.
+    /// Updates `last_used_at`. The engines do this before a start, even if the start then fails.
     pub fn note_use(&mut self, project: &str, name: &str) {
         let now = self.now();
         if let Some(i) = self.projects.get_mut(project).and_then(|p| p.instances.get_mut(name)) {
             i.last_used_at = now;
         }
     }
-    /// Refuses an instance whose hardware address another one of its member has, even a stopped one.
+    /// Rejects an instance whose MAC address is used by another instance on the same member, even a stopped one.
     pub fn address_is_free(&self, project: &str, name: &str) -> Result<(), String> {
         let Some(own) = self.projects.get(project).and_then(|p| p.instances.get(name)) else { return Ok(()) };
         let Some(address) = own.config.get(HWADDR) else { return Ok(()) };
@@ -274,7 +266,7 @@ impl World {
             false => Ok(()),
         }
     }
-    /// A daemon that starts also starts these.
+    /// Starts the instances with `boot.autostart`, as the daemon does at startup.
     pub fn autostart(&mut self) {
         let starts = |i: &Instance| {
             i.status == "Stopped" && i.config.get("boot.autostart").is_some_and(|v| v == "true")
@@ -286,7 +278,7 @@ impl World {
         }
     }
 
-    /// The project that has a project's profiles (or images): itself or the default project.
+    /// Returns the project that holds `project`'s profiles or images: either itself or the default project.
     pub fn home<'p>(&self, project: &'p str, feature: &str) -> &'p str {
         let own = self
             .projects
@@ -300,7 +292,7 @@ impl World {
     fn instances_on<'a>(&'a self, member: &'a str) -> impl Iterator<Item = &'a Instance> {
         self.instances().map(|(_, _, i)| i).filter(move |i| i.location == member)
     }
-    /// The member for a new instance: the one with the fewest, as the servers choose without a scriptlet.
+    /// Returns the member with the fewest instances, which is how the servers place an instance without a scriptlet.
     pub fn emptiest(&self, group: Option<&str>, but: Option<&str>) -> Option<String> {
         self.members
             .iter()
@@ -448,7 +440,7 @@ impl World {
             "locations": if self.clustered() { json!(locations) } else { Value::Null },
         })
     }
-    /// The volumes of its pool.
+    /// Lists the volumes in the storage pool.
     pub fn volumes(&self) -> Vec<Value> {
         let volume = |project: &str, member: &str, name: &str, kind: &str| {
             json!({
@@ -618,7 +610,7 @@ pub(super) fn instance_state(i: &Instance) -> Value {
     })
 }
 
-/// The ETag of an object, made of the keys that a `PUT` can change.
+/// Computes an object's ETag from the keys that a `PUT` can change.
 pub(super) fn etag(object: &Value, keys: &[&str]) -> String {
     let part: Map<String, Value> =
         keys.iter().filter_map(|k| Some(((*k).to_owned(), object.get(*k)?.clone()))).collect();

@@ -1,28 +1,28 @@
-//! The fake's background work: each operation is a task that reports progress, waits for its configured delay, and then
-//! changes the world in one step.
+//! The fake's background operations. Each is a task that reports progress, waits for its configured delay, and then
+//! applies its change in one step.
 
 use super::{Shared, model::World};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// How long an operation is remembered after its end, as by a real server.
+/// How long a finished operation stays listed, as on a real server.
 pub(super) const REMEMBERED: Duration = Duration::from_secs(5);
 
-/// The effect of an operation at its end; an error is its failure.
+/// The change that an operation applies when it finishes. An error fails the operation.
 pub(super) type Effect = Box<dyn FnOnce(&mut World) -> Result<Value, String> + Send>;
 
-/// A new operation.
+/// The definition of an operation to start.
 pub(super) struct Work {
     pub description: &'static str,
     pub project: String,
-    /// Paths of the resources, by kind.
+    /// The paths of the affected resources, by kind.
     pub resources: BTreeMap<&'static str, Vec<String>>,
-    /// Instances it works on; other operations on them are refused meanwhile.
+    /// The instances that the operation locks. Other operations on them fail until it finishes.
     pub claims: Vec<(String, String)>,
     pub may_cancel: bool,
     pub effect: Effect,
-    /// Lifecycle actions reported after success, each with the path of its object.
+    /// The lifecycle events to emit on success, as (action, object path).
     pub tells: Vec<(&'static str, String)>,
 }
 
@@ -34,12 +34,12 @@ pub(super) struct Running {
     pub task: Option<tokio::task::JoinHandle<()>>,
 }
 
-/// Whether an operation has ended.
+/// Returns whether an operation has finished.
 pub(super) fn ended(operation: &Value) -> bool {
     operation["status_code"].as_u64().is_some_and(|code| code >= 200)
 }
 
-/// Starts an operation and returns its first state.
+/// Starts an operation and returns its initial state.
 pub(super) fn begin(shared: &Arc<Shared>, work: Work) -> Value {
     let mut inner = shared.lock();
     let id = inner.world.uuid();
@@ -126,7 +126,7 @@ pub(super) fn begin(shared: &Arc<Shared>, work: Work) -> Value {
     operation
 }
 
-/// Reports once that it is half done.
+/// Emits one progress update at 50%.
 fn progress(shared: &Shared, project: &str, state: &watch::Sender<Value>) {
     state.send_modify(|o| {
         o["metadata"] = json!({

@@ -1,4 +1,4 @@
-//! The fake's socket: connections, envelopes, waiting, events.
+//! The fake's HTTP server: connections, response envelopes, waiting for operations, and the event stream.
 
 use super::{
     Fault, Shared,
@@ -33,7 +33,7 @@ pub(super) async fn listen(listener: UnixListener, shared: Arc<Shared>) {
     }
 }
 
-/// Returns when the server stops.
+/// Completes when the server is halted.
 async fn over(life: &mut tokio::sync::watch::Receiver<u64>, born: u64) {
     let _ = life.wait_for(|now| *now != born).await;
 }
@@ -41,7 +41,7 @@ async fn over(life: &mut tokio::sync::watch::Receiver<u64>, born: u64) {
 async fn serve(stream: UnixStream, shared: Arc<Shared>, born: u64) {
     let mut life = shared.life.subscribe();
     let service = service_fn(|request| answer(request, Arc::clone(&shared), born));
-    // An error of the service drops the connection without an answer.
+    // If the service returns an error, the connection is closed without a response.
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service).with_upgrades();
     tokio::select! {
         _ = connection => {}
@@ -144,8 +144,8 @@ fn refusal(code: u16, message: &str, status: u16) -> Answer {
     )
 }
 
-/// Incus 6.0.4 sends the HTTP status at once, and an error when the operation failed or the time is up; LXD 5.0 sends
-/// the operation in its present state.
+/// Waits for an operation. Incus 6.0.4 sends the HTTP status immediately, followed by an error if the operation fails
+/// or the wait times out. LXD 5.0 returns the operation in its current state.
 async fn wait(shared: &Shared, id: &str, timeout: Option<Duration>) -> Answer {
     let (dialect, state) = {
         let inner = shared.lock();

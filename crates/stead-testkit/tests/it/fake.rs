@@ -1,4 +1,4 @@
-//! The fake passes the checks of real servers, and fails as instructed.
+//! Tests that the fake passes the same conformance checks as real servers, and that injected faults work.
 
 use std::time::{Duration, Instant};
 use stead_incus::{
@@ -111,13 +111,13 @@ async fn an_operation_fails_when_told_to() {
 async fn progress_is_reported_while_an_operation_runs() {
     let fake = Fake::cluster(Dialect::Incus, 2).start();
     running(&fake, "c1");
-    // Time for two reports, even if this process stands still for seconds.
+    // Long enough for two progress reports, even if this process stalls for seconds.
     let by = Duration::from_millis(7500);
     fake.inject(Fault::Delay { operation: "Stopping".into(), by }, 1);
     let c = fake.client();
     let stop = instances::set_state("default", "c1", StateAction::Stop, SOON);
     let operation = c.begin(&stop).await.unwrap().unwrap();
-    // The instance is busy meanwhile.
+    // The instance is busy while the operation runs.
     let busy = c.set_instance_state("default", "c1", StateAction::Kill, SOON).await.unwrap_err();
     assert!(busy.to_string().contains("busy"), "{busy}");
     let mut told = Vec::new();
@@ -158,7 +158,7 @@ async fn a_restart_in_the_middle_leaves_the_outcome_unknown() {
     let stop = c.set_instance_state("default", "c1", StateAction::Stop, SOON);
     let restart = async {
         let is_waited_for = || fake.requests().iter().any(|line| line.contains("/wait"));
-        eventually_async("the stop is waited for", is_waited_for).await;
+        eventually_async("the client to wait for the stop", is_waited_for).await;
         fake.halt();
         tokio::time::sleep(Duration::from_millis(600)).await;
         fake.resume();
@@ -209,10 +209,10 @@ async fn api_extensions_are_read_once_and_again_after_a_restart() {
     fake.resume();
     c.member_state("node1").await.unwrap();
     c.member_state("node1").await.unwrap();
-    assert!((2..=3).contains(&asked()), "asked {} times", asked());
+    assert!((2..=3).contains(&asked()), "sent {} requests", asked());
 }
 
-/// The server acted and its answer was lost: the client does not repeat a change by itself.
+/// If the server acts but its response is lost, the client does not repeat the change.
 #[tokio::test]
 async fn a_change_is_never_repeated_by_itself() {
     let fake = Fake::cluster(Dialect::Incus, 2).start();
@@ -223,7 +223,7 @@ async fn a_change_is_never_repeated_by_itself() {
     assert!(c.create_instance("default", None, &new).await.unwrap_err().is_silence());
     let posts = fake.requests().iter().filter(|r| r.starts_with("POST")).count();
     assert_eq!(posts, 1);
-    // A request without effects is repeated when an idle connection breaks.
+    // A read-only request is retried when an idle connection breaks.
     c.members().await.unwrap();
     fake.inject(Fault::Drop { request: "GET /1.0/cluster/members".into(), after_acting: false }, 1);
     assert_eq!(c.members().await.unwrap().len(), 2);
@@ -246,7 +246,7 @@ async fn answers_have_a_limit() {
     assert!(matches!(e, Error::TooLong { limit_bytes: 100, .. }), "{e}");
 }
 
-/// Two fakes with the same requests give exactly the same answers.
+/// Two fakes that receive the same requests return identical responses.
 #[tokio::test]
 async fn the_fake_is_deterministic() {
     let told = async || {

@@ -1,3 +1,3 @@
-//! Tests of the engine in memory.
+//! Tests of the in-memory engine.
 
 mod fake;

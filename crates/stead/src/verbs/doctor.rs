@@ -1,4 +1,4 @@
-//! `stead doctor`.
+//! `stead doctor`: prints the results of the host checks.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -8,12 +8,12 @@ use crate::{
 use clap::Args;
 use stead_machine::doctor::{self, Verdict};
 
-/// Check what this host offers, and say how to get what it lacks.
+/// Check that this host can run Stead and suggest fixes.
 ///
-/// The exit code is 1 when a check failed.
+/// Exits with status 1 if any check fails.
 #[derive(Debug, Args)]
 pub struct Doctor {
-    /// Print JSON.
+    /// Print the results as JSON.
     #[arg(long)]
     json: bool,
 }

@@ -1,4 +1,4 @@
-//! `stead network run`, which `up` starts in the background: the supervisor of one cluster's network.
+//! `stead network run`: the supervisor of a cluster's network, which `up` starts in the background.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -7,7 +7,7 @@ use crate::{
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-/// Supervise the network of one cluster (started by `up`).
+/// Supervise a cluster's network (started by `up`).
 #[derive(Debug, Args)]
 #[command(hide = true)]
 pub struct Network {
@@ -17,9 +17,9 @@ pub struct Network {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Run it until it ends.
+    /// Run the network supervisor in the foreground.
     Run {
-        /// Its spec.
+        /// Path to the network's spec file.
         file: PathBuf,
     },
 }

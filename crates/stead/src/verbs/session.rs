@@ -1,4 +1,4 @@
-//! `stead session`, which holds the namespaces in which an ordinary user has clusters.
+//! `stead session`: holds the namespaces in which an unprivileged user's clusters run.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -8,18 +8,18 @@ use clap::Args;
 use std::path::PathBuf;
 use stead_machine::session;
 
-/// Hold a user's session (started by `up`).
+/// Hold the namespaces of a rootless session (started by `up`).
 #[derive(Debug, Args)]
 #[command(hide = true)]
 pub struct Session {
-    /// Its directory.
+    /// The session's state directory.
     directory: PathBuf,
 }
 
 impl Run for Session {
     fn run(self, app: &App) -> Result<Exit> {
         let directory = app.context.absolute(&self.directory);
-        session::hold(&directory).context("this host gives ordinary users no namespaces of their own")?;
+        session::hold(&directory).context("cannot start a rootless session; this host may not allow unprivileged user namespaces")?;
         Ok(Exit::SUCCESS)
     }
 }

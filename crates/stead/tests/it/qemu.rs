@@ -1,4 +1,4 @@
-//! The same images in QEMU, under emulation, which is slow, so one machine at a time.
+//! Runs the standard images in QEMU. Emulation is slow, so these tests run one at a time.
 
 use crate::common::{Said, World, said};
 use serde_json::Value;
@@ -49,7 +49,7 @@ fn forks_are_nodes_of_their_own() {
         console.matches("went on from a template").count()
     };
     assert_eq!(["kept", "one", "two"].map(went_on), [1; 3]);
-    // What a template has read, made up or been given is nobody's else.
+    // Each fork has its own boot ID, MAC address, hostname and random numbers.
     let own = "cat /proc/sys/kernel/random/boot_id /sys/class/net/eth0/address /etc/hostname; head -c 16 /dev/urandom | od -An -tx1";
     let own = ["kept", "one", "two"].map(|node| w.exec("t-forks", node, &["sh", "-c", own]));
     for (a, b) in [(0, 1), (0, 2), (1, 2)] {
@@ -61,7 +61,7 @@ fn forks_are_nodes_of_their_own() {
     let time: i64 = w.exec("t-forks", "one", &["date", "+%s"]).trim().parse().unwrap();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     assert!((now as i64 - time).abs() < 60, "{time} is not {now}");
-    // The template's disk was blank: a node that believed its memory would format this one.
+    // The template's disk was blank. A fork that trusted its cached view of the disk would format this one.
     w.exec("t-forks", "kept", &["sh", "-c", "echo mine > /root/file"]);
     w.ok(&["reboot", "t-forks", "kept"]);
     assert_eq!(w.exec("t-forks", "kept", &["cat", "/root/file"]), "mine\n");
@@ -103,7 +103,7 @@ fn an_engine_in_qemu_runs_instances() {
     assert_eq!(w.status("t-qemu")["nodes"][0]["engine"]["state"], "online");
     import_debian(&w, "t-qemu");
     incus(&w, "t-qemu", &["launch", "debian-12", "c1"]);
-    wait::within(wait::EMULATED, "the instance has an address of the LAN", || {
+    wait::within(wait::EMULATED, "the instance to get a LAN address", || {
         let s = w.status("t-qemu");
         s["instances"][0]["addresses"]
             .as_array()
@@ -112,7 +112,7 @@ fn an_engine_in_qemu_runs_instances() {
     w.down("t-qemu");
 }
 
-/// Runs the stock client, which must succeed; its standard output.
+/// Runs the stock Incus client, asserts success and returns its standard output.
 #[track_caller]
 fn incus(w: &World, cluster: &str, args: &[&str]) -> String {
     let said = w.client(cluster, args).unwrap();
@@ -120,7 +120,7 @@ fn incus(w: &World, cluster: &str, args: &[&str]) -> String {
     said.stdout
 }
 
-/// Gives a cluster the image `debian-12`.
+/// Imports the image `debian-12` into a cluster.
 fn import_debian(w: &World, cluster: &str) {
     let shown: Value = serde_json::from_str(&w.ok(&["image", "show", "debian-12", "--json"])).unwrap();
     let path = |key: &str| shown["paths"][key].as_str().unwrap().to_owned();
@@ -145,7 +145,7 @@ fn a_node_short_of_memory_stops_the_right_instance() {
     );
     w.ok(&["up", &file]);
     import_debian(&w, cluster);
-    // All have run longer than those after them.
+    // Launch the instances from oldest to youngest.
     incus(&w, cluster, &["launch", "debian-12", "kept", "-c", "user.oomSkip=true"]);
     incus(&w, cluster, &["launch", "debian-12", "old"]);
     incus(&w, cluster, &["launch", "debian-12", "young"]);
@@ -157,30 +157,30 @@ fn a_node_short_of_memory_stops_the_right_instance() {
     let boot_id = agent()["boot_id"].as_str().unwrap().to_owned();
     assert_eq!(states(), ["kept,RUNNING", "old,RUNNING", "young,RUNNING"]);
 
-    // An instance fills a filesystem in memory, by small files and never so far that the kernel has to kill.
+    // An instance fills a tmpfs in small steps, stopping short of triggering the OOM killer.
     let eat = |name: &str, until: &[&str]| {
         incus(&w, cluster, &["exec", name, "--", "mount", "-t", "tmpfs", "-o", "size=100%", "none", "/mnt"]);
-        wait::within(wait::EMULATED * 3, "memory runs out and an instance is stopped", || {
+        wait::within(wait::EMULATED * 3, "an instance to be stopped for memory pressure", || {
             let memory = w.exec(cluster, "node1", &["cat", "/proc/meminfo"]);
             let line = memory.lines().find_map(|l| l.strip_prefix("MemAvailable:")).unwrap();
             let available_mib: u64 = line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() >> 10;
             let size = available_mib.saturating_sub(LEFT_MIB).min(128);
             if size > 0 {
                 let file = format!("head -c {size}M /dev/zero >$(mktemp -p /mnt)");
-                // It may be stopped meanwhile.
+                // The instance may be stopped while this runs.
                 let _ = w.client(cluster, &["exec", name, "--", "sh", "-c", &file]);
             }
             states() == until
         });
     };
-    // The last of a step, after the instance has stopped and has the reason.
+    // The timeline entry is written last, after the instance has stopped and its reason is recorded.
     let is_noted =
         |what: &str| wait::within(wait::EMULATED, what, || agent()["timeline"].to_string().contains(what));
     eat("old", &["kept,RUNNING", "old,STOPPED", "young,RUNNING"]);
     is_noted("stopped old");
     let why = incus(&w, cluster, &["config", "get", "old", "user.stead.stopped"]);
     assert!(why.starts_with("memory pressure, 20"), "{why}");
-    // One that must run is not stopped, although it is the one that needs the memory.
+    // A protected instance is not stopped, even though it is the one using the memory.
     eat("kept", &["kept,RUNNING", "old,STOPPED", "young,STOPPED"]);
     is_noted("stopped young");
 
@@ -193,17 +193,17 @@ fn a_node_short_of_memory_stops_the_right_instance() {
     };
     assert!(at("reclaimed") < at("stopped old") && at("stopped old") < at("stopped young"), "{steps:#?}");
     assert!(!steps.iter().any(|e| e.contains("stopped kept")), "{steps:#?}");
-    // The node was up all the time.
+    // The node never rebooted.
     assert_eq!((&agent["boot_id"], &agent["engine"]["state"]), (&boot_id.into(), &"online".into()));
     w.down(cluster);
 }
 
-/// MiB that a hungry instance leaves: less than the node wants to keep, and enough for the engine to work.
+/// The memory in MiB that the test leaves available: below the node's threshold, but enough for the engine to work.
 const LEFT_MIB: u64 = 40;
 
-/// Somebody who is in no file of this host.
+/// A user ID that has no account on this host.
 const USER: u32 = 61_234;
-/// Runs its arguments as that user, where anybody may open the device for taps: so it is on a Debian with udev.
+/// A script that runs its arguments as that user, with a world-writable /dev/net/tun as on Debian with udev.
 const AS_USER: &str = "mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/tun c 10 200 &&
     exec setpriv --reuid=\"$0\" --regid=\"$0\" --clear-groups \"$@\"";
 
@@ -215,9 +215,9 @@ fn an_ordinary_user_has_an_incus_cluster() {
         return;
     }
     chown(&w.state, Some(USER), Some(USER)).unwrap();
-    // Root builds an image meanwhile.
+    // Simulate a concurrent image build by root.
     fs::create_dir(w.state.join("images/tmp/w1")).unwrap();
-    // That user may be kept out of where this was built.
+    // The user may not have access to the build directory, so copy the binary.
     let program = w.state.join("stead");
     fs::copy(w.command(&[]).get_program(), &program).unwrap();
     let stead = |args: &[&str]| -> Said {
@@ -232,7 +232,7 @@ fn an_ordinary_user_has_an_incus_cluster() {
         "name: t-own\nimage: incus-node\nnodes: 3\nnetworks: [{name: lan, ipv4: 10.88.0.0/24, nat: true}]\n\
          machine: {cpus: 1, memory: 1GiB, disks: [{name: data, size: 4GiB, role: data}]}\n",
     );
-    // Nobody chose a backend.
+    // The cluster file does not choose a backend.
     let up = stead(&["up", &file]);
     assert!(up.code == 0, "{up:?}");
     let status = stead(&["status", "t-own", "--json"]);
@@ -244,7 +244,7 @@ fn an_ordinary_user_has_an_incus_cluster() {
             "{node}"
         );
     }
-    // The way out is there, and the engine's own client finds its way in.
+    // The gateway is reachable, and the stock Incus client can connect from outside.
     let route = stead(&["exec", "-T", "t-own", "node3", "--", "ping", "-c1", "-W9", "10.88.0.1"]);
     assert_eq!(route.code, 0, "{route:?}");
     let client = stead(&["env", "t-own"]);

@@ -1,4 +1,4 @@
-//! `backend: incus`: clusters whose machines are instances of a real cluster, itself one of Stead's.
+//! Tests `backend: incus`, where a cluster's machines are instances on another real cluster, which Stead also runs.
 
 use crate::{
     common::{World, eventually, faults::killed, said},
@@ -21,11 +21,12 @@ use stead_testkit::{
 
 const DISKS: &str = "[{name: pool, size: 12GiB, role: storage}, {name: data, size: 4GiB, role: data}]";
 
-/// Three members that trust this host, as the remote `home`. Their bridges are joined on the link of their default route.
+/// Starts a three-member cluster and trusts it as the remote `home`. Its VXLAN bridges use the interface of each
+/// member's default route.
 fn home(test: &str, name: &'static str, image: &str, network: u8, add: &[&str]) -> Option<Fleet> {
     let lan = format!("{{name: lan, ipv4: 10.{network}.0.0/24, nat: true}}");
     let f = Fleet::of(test, name, image, &lan, DISKS)?;
-    let Endpoint::Https { address, .. } = f.client.endpoint() else { panic!("not over the network") };
+    let Endpoint::Https { address, .. } = f.client.endpoint() else { panic!("the endpoint is not HTTPS") };
     let token = f.w.exec(name, "node1", &[add, &["stead"]].concat());
     let mut trust = f.w.command(&["fleet", "trust", "home", "--address", address]);
     let mut child =
@@ -37,7 +38,7 @@ fn home(test: &str, name: &'static str, image: &str, network: u8, add: &[&str]) 
     Some(f)
 }
 
-/// Takes a cluster down before its remote, also after a failure.
+/// Forgets the remote on drop, so that the hosted cluster can be taken down even after a failure.
 struct Tenant<'a>(&'a World, &'static str);
 
 impl Drop for Tenant<'_> {
@@ -49,7 +50,7 @@ impl Drop for Tenant<'_> {
     }
 }
 
-/// Names of everything that a cluster may leave on its remote.
+/// Returns the names of all objects that a cluster could leave on its remote.
 fn everything(f: &Fleet) -> BTreeSet<String> {
     f.runtime.block_on(async {
         let mut all: BTreeSet<String> =
@@ -113,7 +114,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
     let file = w.file(away, &text);
     let kept = "/dev/disk/by-serial/data/kept";
     let mut parts = Parts::new();
-    parts.run("what is in the way is named, and stays", || {
+    parts.run("conflicts are reported and left untouched", || {
         let refused = |text: &str, why: &str| {
             let said = w.stead(&["up", &w.file("other", text)]);
             assert!(said.code != 0 && said.stderr.contains(why), "{said:?}");
@@ -123,12 +124,12 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         refused(&text.replace("home", "nowhere"), "there is no remote nowhere");
         refused(
             &format!("{text}networks: [{{name: lan, ipv4: 10.{network}.0.0/24}}]\n"),
-            "give it other addresses",
+            "choose other addresses",
         );
         let name = format!("{away}-node1");
         let foreign = NewInstance { name: name.clone(), ..NewInstance::default() };
         f.runtime.block_on(f.client.create_instance(PROJECT, Some("node1"), &foreign)).unwrap();
-        refused(&text.replace("nodes: 2", "nodes: 1"), "is not this cluster's");
+        refused(&text.replace("nodes: 2", "nodes: 1"), "does not belong to this cluster");
         f.delete(&name);
         assert_eq!(everything(f), before);
     });
@@ -136,10 +137,10 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         w.ok(&["up", &file]);
         assert_eq!(members_of(f, away).len(), 2);
         for family in ["-4", "-6"] {
-            // As large as the network takes them.
+            // Send the largest packet that the network's MTU allows.
             let ping =
                 ["exec", "-T", away, "node1", "--", "ping", family, "-c1", "-W5", "-s1350", "-Mdo", "node2"];
-            eventually("an answer", || w.stead(&ping).code == 0);
+            eventually("a ping reply", || w.stead(&ping).code == 0);
         }
         assert!(w.exec(away, "node2", &["cat", "/proc/self/uid_map"]).split_whitespace().nth(1) != Some("0"));
         assert_eq!(
@@ -150,7 +151,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         assert!(w.ok(&["logs", away, "node2"]).contains("agent listening"));
         assert!(w.ok(&["up", &file, "--dry-run"]).contains("nothing"));
     });
-    parts.run("a disk outlasts its machine, and the root does not", || {
+    parts.run("a disk survives a reboot but the root does not", || {
         let here = w.state.join("large");
         std::fs::write(&here, "kept\n".repeat(1 << 20)).unwrap();
         w.ok(&["cp", here.to_str().unwrap(), &format!("{away}/node2:{kept}")]);
@@ -161,15 +162,15 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         assert_eq!(w.exec(away, "node2", &["cat", kept]).len(), 5 << 20);
     });
     if has_time() {
-        parts.run("more and fewer, stopped, and killed", || {
+        parts.run("scale, stop and kill", || {
             w.ok(&["scale", away, "3"]);
             assert_eq!(members_of(f, away).len(), 3);
-            eventually("the new one has a name", || {
+            eventually("the new node's name to resolve", || {
                 w.stead(&["exec", "-T", away, "node1", "--", "ping", "-c1", "node3"]).code == 0
             });
             w.ok(&["scale", away, "2"]);
             assert!(!everything(f).iter().any(|name| name.contains("node3")));
-            // Without its supervisor a node goes on, until it is stopped.
+            // A node keeps running without its supervisor, until it is stopped.
             let state = w.state.join("clusters").join(away).join("nodes/node2/state.json");
             let state: serde_json::Value = serde_json::from_slice(&std::fs::read(state).unwrap()).unwrap();
             run("kill", &["-9", &state["supervisor_pid"].to_string()]);
@@ -186,7 +187,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         });
     }
     if has_time() {
-        parts.run("what keeps a node from running is named", || {
+        parts.run("status explains why a node is not running", || {
             w.ok(&["up", &file]);
             let instance = format!("{away}-node2");
             let tells = |what: &str| {
@@ -201,7 +202,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             tells("of remote home is stopped");
             w.ok(&["start", away, "node2"]);
 
-            // Not the member that is asked.
+            // Choose a member other than the one that serves the API.
             let mut all = f.instances().into_iter();
             let member = all.find(|one| one.location != "node1").unwrap().location;
             let offline = format!("member {member} is offline");
@@ -211,10 +212,10 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             assert!(said.code == 1 && said.stderr.contains(&offline), "{said:?}");
             w.ok(&["start", f.name, &member]);
             f.await_members();
-            within(EMULATED, "it is back", || w.stead(&["exec", away, "--all", "--", "true"]).code == 0);
+            within(EMULATED, "the node to come back", || w.stead(&["exec", away, "--all", "--", "true"]).code == 0);
         });
     }
-    parts.run("a copy is its maker's", || {
+    parts.run("a user's copy of a volume is left alone", || {
         w.ok(&["up", &file]);
         let pool = f.runtime.block_on(f.client.storage_pools()).unwrap().remove(0).name;
         let volumes = f.runtime.block_on(f.client.volumes(&pool, Scope::Project(PROJECT))).unwrap();
@@ -226,7 +227,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             NewInstance { name: "guest".to_owned(), devices: nic.collect(), ..NewInstance::default() };
         f.runtime.block_on(f.client.create_instance(PROJECT, Some("node1"), &guest)).unwrap();
         let said = w.stead(&["down", away]);
-        assert!(said.code == 1 && said.stderr.contains("is used by instances/guest"), "{said:?}");
+        assert!(said.code == 1 && said.stderr.contains("is still used by instances/guest"), "{said:?}");
         f.delete("guest");
         w.down(away);
         ask(storage::delete_volume(&pool, PROJECT, "custom", "copy", Some("node1")));
@@ -257,19 +258,19 @@ fn kubernetes_outlives_a_member_of_its_remote() {
     assert_eq!((kube.ready().len(), members_of(&f, "t-awayk").len()), (3, 3));
     kube.ok(&["apply", "-f", concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/kubernetes/hello.yaml")]);
     kube.ok(&["rollout", "status", "deployment/hello", "--timeout=180s"]);
-    // From one member to the pods on the others, too.
+    // Reach the pods on every member from one node.
     let ask = r#"for n in {1..30}; do (exec 3<>/dev/tcp/$0/80; printf 'GET / HTTP/1.0\r\n\r\n' >&3; timeout 5 cat <&3; echo); done"#;
-    eventually("all replicas answer", || {
+    eventually("all replicas to respond", || {
         let Some(address) = kube.addresses("hello").first().map(ToString::to_string) else { return false };
         let said = w.stead(&["exec", "-T", "t-awayk", "node1", "--", "bash", "-c", ask, &address]).stdout;
         kube.replicas("hello").iter().filter(|replica| said.contains(*replica)).count() == 2
     });
 
-    // That of the node which clients ask first.
+    // Power off the member that hosts the node that clients try first.
     let lost = f.places(&["t-awayk-node1"]).remove(0);
     f.cut_power(&lost);
     let writes = ["--request-timeout=10s", "create", "configmap", "written"];
-    within(EMULATED, "the others take a change", || {
+    within(EMULATED, "the remaining nodes to accept a write", || {
         let said = kube.run(&writes);
         said.code == 0 || said.stderr.contains("already exists")
     });
@@ -282,13 +283,13 @@ fn kubernetes_outlives_a_member_of_its_remote() {
     ]);
     kube.ok(&["wait", "pod/later", "--for=condition=Ready", "--timeout=120s"]);
 
-    // With the member, its node returns by itself.
+    // When the member returns, its node restarts automatically.
     w.ok(&["start", f.name, &lost]);
     let own = ["exec", "-T", "t-awayk", "node1", "--", "kubectl", "--kubeconfig=/etc/kubernetes/admin.conf"];
-    within(EMULATED, "it is back", || {
+    within(EMULATED, "the node to come back", || {
         w.stead(&[&own[..], &["get", "configmap", "written"]].concat()).code == 0
     });
-    within(EMULATED, "all are ready", || kube.ready().len() == 3);
+    within(EMULATED, "all nodes to be ready", || kube.ready().len() == 3);
     w.down("t-awayk");
     assert_eq!(everything(&f), before);
     drop(tenant);

@@ -1,5 +1,5 @@
-//! What is around a command and a cluster: the caller's process, the state directory's name, PATH, signals, and what others
-//! change by hand.
+//! Tests that Stead copes with its environment: the caller's process attributes, unusual state directory names, PATH,
+//! signals and manual changes.
 
 use crate::common::{World, eventually, said};
 use rustix::process::{Pid, Signal, kill_process};
@@ -15,13 +15,13 @@ fn yaml(name: &str, nodes: u32, more: &str) -> String {
     format!("name: {name}\nimage: base\nnodes: {nodes}\nmachine: {{backend: namespace}}\n{more}")
 }
 
-/// What a process of the node has inherited, and the modes of what its root is made of.
+/// A script that prints what a node's processes inherit, and the modes of its main directories.
 const INHERITED: &str = "umask; ulimit -a; stat -c '%a %n' / /etc /run /tmp /var/log /dev /run/stead; \
     grep -E '^(Umask|Groups|SigBlk|SigIgn|CapAmb|Seccomp|NoNewPrivs)' /proc/1/status; cat /proc/1/limits /proc/1/oom_score_adj \
     /proc/1/personality; cut -d' ' -f18,19,41 /proc/1/stat; readlink /proc/1/cwd; ls /proc/1/fd | wc -l; \
     tr '\\0' '\\n' </proc/1/environ; env | sort";
 
-/// Hard limits are not lowered here: where root lacks CAP_SYS_RESOURCE, nobody raises them again.
+/// Hard limits are not lowered, because they cannot be raised again if root lacks CAP_SYS_RESOURCE.
 #[test]
 fn what_the_caller_carries_does_not_reach_nodes() {
     let test = "what_the_caller_carries_does_not_reach_nodes";
@@ -52,13 +52,13 @@ fn what_the_caller_carries_does_not_reach_nodes() {
         seen.push(w.exec("t-caller", "node1", &["sh", "-c", INHERITED]));
         w.down("t-caller");
     }
-    assert_eq!(seen[0], seen[1], "a careful caller's");
-    assert_eq!(seen[0], seen[2], "a careless caller's");
+    assert_eq!(seen[0], seen[1], "restrictive caller settings leaked into the node");
+    assert_eq!(seen[0], seen[2], "permissive caller settings leaked into the node");
     assert!(seen[0].starts_with("0022\n") && seen[0].contains("755 /\n"), "{}", seen[0]);
     assert!(!seen[0].contains("SECRET"), "{}", seen[0]);
 }
 
-/// A world whose state directory has this name.
+/// Returns a world whose state directory has the given name.
 fn within(w: &World, name: &str) -> World {
     let state = w.state.join("odd").join(name);
     fs::create_dir_all(&state).unwrap();
@@ -78,7 +78,7 @@ fn a_state_directory_of_any_name_holds_all_that_is_written() {
         assert_eq!(odd.exec("t-odd", "node1", &["hostname"]).trim(), "node1");
         let beside: Vec<_> =
             fs::read_dir(w.state.join("odd")).unwrap().map(|e| e.unwrap().file_name()).collect();
-        assert_eq!(beside, [name], "something is beside the state directory");
+        assert_eq!(beside, [name], "a file was written outside the state directory");
         odd.ok(&["down", "t-odd"]);
         drop(odd);
     }
@@ -109,7 +109,7 @@ fn a_first_up_that_is_ended_takes_back_what_it_made() {
     );
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         let mut up = w.command(&["up", &file]).stderr(Stdio::piped()).spawn().unwrap();
-        eventually("a machine runs", || w.state.join("clusters/t-ended/nodes/node1/state.json").exists());
+        eventually("a machine to start", || w.state.join("clusters/t-ended/nodes/node1/state.json").exists());
         kill_process(Pid::from_child(&up), signal).unwrap();
         let mut stderr = String::new();
         up.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
@@ -120,7 +120,7 @@ fn a_first_up_that_is_ended_takes_back_what_it_made() {
     }
 }
 
-/// As under nohup(1).
+/// This is how nohup(1) runs a command.
 #[test]
 fn a_hangup_that_the_caller_ignores_does_not_end_an_up() {
     let test = "a_hangup_that_the_caller_ignores_does_not_end_an_up";
@@ -133,7 +133,7 @@ fn a_hangup_that_the_caller_ignores_does_not_end_an_up() {
         .process_group(0)
         .spawn()
         .unwrap();
-    eventually("the cluster is recorded", || w.state.join("clusters/t-nohup").exists());
+    eventually("the cluster to be recorded", || w.state.join("clusters/t-nohup").exists());
     kill_process(Pid::from_child(&up), Signal::HUP).unwrap();
     assert_eq!(up.wait().unwrap().code(), Some(0));
     w.down("t-nohup");
@@ -157,7 +157,7 @@ fn nodes_whose_network_was_removed_by_hand_are_linked_again() {
     w.down("t-relink");
 }
 
-/// The names in the certificate that an agent shows at this address.
+/// Returns the subject alternative names in the certificate of the agent at `address`.
 fn names_at(address: &str) -> String {
     let shown = Command::new("openssl")
         .args(["s_client", "-connect", address, "-showcerts"])

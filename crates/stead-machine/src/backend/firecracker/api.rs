@@ -1,6 +1,7 @@
-//! What Firecracker is told, as values made from the machine.
+//! Builds Firecracker API requests from a machine's spec. The `client` module sends them.
 //!
-//! Pure. [`boot`] is for a new machine, [`adjust`], [`suspend`] and [`restore`] are for one that runs or has run.
+//! [`boot`] configures a new machine, [`adjust`] and [`suspend`] act on a running one, and [`restore`] loads a
+//! snapshot.
 
 use super::{
     body::{
@@ -27,37 +28,38 @@ use stead_model::{
     rates::{Limits, Rate},
 };
 
-/// The most CPUs that it gives a machine.
+/// Firecracker's limit on vCPUs per machine.
 const MAX_CPUS: u32 = 32;
-/// The most that it takes as the kernel's command line, bytes.
+/// Firecracker's limit on the kernel command line, in bytes.
 const MAX_COMMAND_LINE: usize = 2048;
-/// What it adds for each device, bytes.
+/// Bytes that Firecracker appends to the kernel command line for each device.
 const WORDS_OF_A_DEVICE: usize = 40;
-/// Drives, interfaces and extras that it has room for: each has one of few interrupt lines.
+/// The maximum number of virtio-mmio devices. Each device needs its own interrupt line.
 const MAX_DEVICES: usize = 16;
-/// As many on a PCI bus, which fewer kernels have a driver for.
+/// The maximum number of devices on a PCI bus, which fewer guest kernels support.
 const MAX_PCI_DEVICES: usize = 28;
-/// The longest name of a machine.
+/// The maximum length of a Firecracker instance ID.
 const MAX_ID: usize = 64;
-/// The address of the guest's end of its vsock: the first that is nobody's (vsock(7)).
+/// The guest's vsock address: the first CID that vsock(7) does not reserve.
 const GUEST_CID: u32 = 3;
-/// What it takes as metadata, bytes, with room for the request around the largest file that is accepted.
+/// The metadata size limit in bytes: the largest accepted file plus the overhead of the request.
 const MAX_METADATA: usize = (1 << 20) + 4096;
 
-/// The directory that has its sockets, in the machine's. In a jail it has the same name.
+/// The socket directory, relative to the machine's directory. It has the same path inside a jail.
 pub(super) const RUN: &str = "run";
-/// The API's socket in the machine's directory, as the others below.
+/// The API socket. Like the paths below, it is relative to the machine's directory.
 pub(super) const API_SOCKET: &str = "run/firecracker.sock";
-/// A pipe for what its devices have done.
+/// The FIFO that receives device metrics.
 pub(super) const METRICS: &str = "run/metrics";
-/// A pipe for its messages, where it has no other way out.
+/// The FIFO that receives Firecracker's log when it runs in a jail.
 pub(super) const MESSAGES: &str = "run/messages";
-/// The state of a suspended machine, and its memory. The state gets its name when both are whole.
+/// The snapshot of a suspended machine. The state file is renamed into place only after both it and the memory file are
+/// complete.
 pub(super) const SNAPSHOT: &str = "run/snapshot";
 pub(super) const NEW_SNAPSHOT: &str = "run/snapshot.new";
 pub(super) const MEMORY: &str = "run/memory";
 
-/// One request, shown as `{"put": "/machine-config", "body": …}`.
+/// An API request. It serializes as `{"put": "/machine-config", "body": …}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Request {
     #[serde(flatten)]
@@ -66,23 +68,21 @@ pub(super) struct Request {
     pub body: Body,
 }
 
-/// Its method, and what it is about.
+/// The HTTP method and path of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum To {
-    /// Something new.
     Put(String),
-    /// A change.
     Patch(String),
 }
 
-/// What it says.
+/// The body of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Body {
-    /// This.
+    /// Inline JSON.
     Body(Value),
-    /// What is in this file when it is sent. It may be secret: neither errors nor logs have it.
+    /// A file that is read when the request is sent. Its content may be secret, so it never appears in errors or logs.
     BodyFile(PathBuf),
 }
 
@@ -105,32 +105,30 @@ impl Request {
     }
 
     fn body(body: impl Serialize) -> Body {
-        // Structs of text and numbers: there is nothing in them that JSON lacks.
+        // Serializing structs of strings and numbers cannot fail.
         Body::Body(serde_json::to_value(body).unwrap_or_default())
     }
 
-    /// What it is about.
     pub(super) fn path(&self) -> &str {
         let (To::Put(path) | To::Patch(path)) = &self.to;
         path
     }
 
-    /// Starts the machine.
     pub(super) fn start() -> Self {
         Self::put("/actions", Action { action_type: "InstanceStart" })
     }
 
-    /// Types ctrl-alt-del, which is all that it has of a power button.
+    /// Sends Ctrl-Alt-Del, the closest thing Firecracker has to a power button.
     pub(super) fn ask_to_end() -> Self {
         Self::put("/actions", Action { action_type: "SendCtrlAltDel" })
     }
 
-    /// Has it say now what its devices have done.
+    /// Makes Firecracker write its device metrics immediately.
     pub(super) fn count() -> Self {
         Self::put("/actions", Action { action_type: "FlushMetrics" })
     }
 
-    /// Lets a halted machine go on.
+    /// Resumes a paused machine.
     pub(super) fn go_on() -> Self {
         Self::patch("/vm", State { state: "Resumed" })
     }
@@ -140,28 +138,28 @@ fn refusal(vm: &Vm) -> impl Fn(String) -> MachineError + Copy + '_ {
     |why| MachineError::Spec { name: vm.name.clone(), backend: Backend::Firecracker, why }
 }
 
-/// Everything that makes the machine, in order; [`Request::start`] has to follow.
+/// Returns the requests that configure a new machine, in order. Send [`Request::start`] after them.
 pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineError> {
     let refuse = refusal(vm);
     if vm.cpus > MAX_CPUS {
-        return Err(refuse(format!("{} CPUs are more than the {MAX_CPUS} that Firecracker gives", vm.cpus)));
+        return Err(refuse(format!("{} CPUs exceed Firecracker's limit of {MAX_CPUS}", vm.cpus)));
     }
     let devices = devices(vm);
     let most = if version >= Version::PCI { MAX_PCI_DEVICES } else { MAX_DEVICES };
     if devices > most {
         return Err(refuse(format!(
-            "{devices} drives and interfaces are more than the {most} that Firecracker {version} has room for"
+            "{devices} drives and interfaces are more than the {most} that Firecracker {version} supports"
         )));
     }
     let boot_args = command_line(vm);
     let room = MAX_COMMAND_LINE - WORDS_OF_A_DEVICE * (devices + 2);
     if boot_args.len() >= room {
-        return Err(refuse(format!("its kernel's command line is longer than {room} bytes")));
+        return Err(refuse(format!("the kernel command line is longer than {room} bytes")));
     }
     let extras = &vm.extras;
     for (key, is_there) in [("screen", extras.screen), ("machine_type", extras.machine_type.is_some())] {
         if is_there {
-            return Err(refuse(format!("`{key}` is QEMU's (`--backend qemu`)")));
+            return Err(refuse(format!("`{key}` requires QEMU (`--backend qemu`)")));
         }
     }
     let (kernel, _) = vm.own_kernel(Backend::Firecracker)?;
@@ -193,7 +191,7 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
     }
     for (at, drive) in vm.drives.iter().enumerate() {
         if drive.format != DriveFormat::Raw {
-            return Err(refuse(format!("Firecracker reads no qcow2: {}", drive.path.display())));
+            return Err(refuse(format!("Firecracker does not support qcow2 disks: {}", drive.path.display())));
         }
         requests.push(new_drive(vm, at, drive));
     }
@@ -204,7 +202,7 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
     if let Some(uds_path) = &extras.vsock {
         if extras.jail.is_some() {
             return Err(refuse(
-                "`vsock` and `jail` exclude each other: its socket would be locked in, too".into(),
+                "`vsock` and `jail` cannot be combined: the vsock socket would be unreachable from outside the jail".into(),
             ));
         }
         requests.push(Request::put("/vsock", Vsock { guest_cid: GUEST_CID, uds_path }));
@@ -223,7 +221,7 @@ fn new_drive(vm: &Vm, at: usize, drive: &Drive) -> Request {
         ApiDrive {
             path_on_host: jail::seen(vm, &drive.path, &drive_id),
             drive_id,
-            // A root device comes first, and puts its own words on the command line.
+            // Firecracker would move a root device to the front and add its own kernel arguments.
             is_root_device: false,
             is_read_only: drive.read_only,
             cache_type: if drive.read_only { "Unsafe" } else { "Writeback" },
@@ -235,9 +233,9 @@ fn new_drive(vm: &Vm, at: usize, drive: &Drive) -> Request {
 
 fn new_interface(at: usize, nic: &Nic, version: Version) -> Result<Request, String> {
     let host_dev_name = tap(nic)
-        .ok_or("Firecracker's interfaces are taps: name one (`--nic TAP`), or none (`--nic none`)")?;
+        .ok_or("Firecracker supports only tap interfaces: pass `--nic TAP` or `--nic none`")?;
     let mtu = match &nic.link {
-        // It would be nice to have.
+        // The bridge's MTU is only a hint, so skip it on versions that cannot pass it to the guest.
         Link::Bridge { mtu, .. } => Some(*mtu).filter(|_| version >= Version::MTU),
         _ => nic.mtu,
     };
@@ -265,11 +263,12 @@ fn tap(nic: &Nic) -> Option<&str> {
     }
 }
 
-/// The metadata service, which every interface leads to, or those that are to.
+/// Returns the requests that set up the metadata service (MMDS) on the selected NICs, or on all NICs if none is
+/// selected.
 fn metadata(vm: &Vm) -> Result<Vec<Request>, String> {
     let Some(path) = &vm.extras.metadata else { return Ok(Vec::new()) };
     if vm.nics.is_empty() {
-        return Err("`metadata` needs an interface, by which the guest asks for it (`--nic TAP`)".to_owned());
+        return Err("`metadata` needs an interface through which the guest can fetch it (`--nic TAP`)".to_owned());
     }
     let chosen = vm.nics.iter().any(|nic| nic.has_metadata);
     let leads = vm.nics.iter().enumerate().filter(|(_, nic)| nic.has_metadata || !chosen);
@@ -280,7 +279,7 @@ fn metadata(vm: &Vm) -> Result<Vec<Request>, String> {
     ])
 }
 
-/// Gives devices of a running machine the limits that they have in `vm`.
+/// Returns the requests that apply the limits in `vm` to the changed devices of a running machine.
 pub(super) fn adjust(vm: &Vm, changed: &Changed) -> Vec<Request> {
     let mut requests = Vec::new();
     for (at, drive) in changed.drives.iter().filter_map(|at| Some((at, vm.drives.get(*at)?))) {
@@ -304,14 +303,14 @@ pub(super) fn adjust(vm: &Vm, changed: &Changed) -> Vec<Request> {
     requests
 }
 
-/// Halts a machine, and writes down where it is.
+/// Returns the requests that pause a machine and write its snapshot.
 pub(super) fn suspend() -> [Request; 2] {
     let files =
         SnapshotCreateParams { snapshot_type: "Full", snapshot_path: NEW_SNAPSHOT, mem_file_path: MEMORY };
     [Request::patch("/vm", State { state: "Paused" }), Request::put("/snapshot/create", files)]
 }
 
-/// Makes a machine anew that was suspended. It is halted, until [`Request::go_on`].
+/// Returns the requests that restore a suspended machine. It stays paused until [`Request::resume`].
 pub(super) fn restore(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineError> {
     let overrides = vm.nics.iter().enumerate().filter_map(|(at, nic)| {
         Some(NetworkOverride { iface_id: format!("eth{at}"), host_dev_name: tap(nic)? })
@@ -327,17 +326,18 @@ pub(super) fn restore(vm: &Vm, version: Version) -> Result<Vec<Request>, Machine
         Request::put("/metrics", Metrics { metrics_path: METRICS }),
         Request::put("/snapshot/load", load),
     ];
-    // Its metadata is not in its state, only who may ask for it.
+    // A snapshot includes the MMDS configuration but not its data, so send the data again.
     requests.extend(metadata(vm).map_err(refusal(vm))?.pop());
     Ok(requests)
 }
 
-/// No secret goes here: any process of the guest can read it.
+/// Returns the kernel command line. Any guest process can read it, so it must not contain secrets.
 fn command_line(vm: &Vm) -> String {
-    // A reset by the keyboard's controller is how a machine ends that has no ACPI registers for it; one that panics ends at once.
+    // Without ACPI power management, the guest exits by resetting through the keyboard controller. A panic resets
+    // immediately.
     let mut words = vec!["console=ttyS0 reboot=k panic=-1 i8042.noaux i8042.nomux i8042.dumbkbd".to_owned()];
     if vm.node.is_some() {
-        // Its drives have serials that Firecracker makes up.
+        // Firecracker generates its own drive serials, so pass the drive names in order.
         let names: Vec<&str> = vm.drives.iter().map(|Drive { serial, .. }| serial.as_str()).collect();
         words.push(VmBoot::drives_argument(&names));
     }
@@ -347,7 +347,7 @@ fn command_line(vm: &Vm) -> String {
     words.join(" ")
 }
 
-/// Taps that have to be there before Firecracker starts: name, bridge, MTU and network namespace.
+/// Returns the taps that must exist before Firecracker starts, as (name, bridge, MTU, network namespace).
 pub(super) fn taps(vm: &Vm) -> impl Iterator<Item = (&str, &str, u16, &str)> {
     vm.nics.iter().filter_map(|nic| match &nic.link {
         Link::Bridge { tap, bridge, mtu, netns } => {
@@ -357,14 +357,15 @@ pub(super) fn taps(vm: &Vm) -> impl Iterator<Item = (&str, &str, u16, &str)> {
     })
 }
 
-/// What Firecracker calls the machine.
+/// Returns the machine's Firecracker instance ID.
 pub(super) fn id(vm: &Vm) -> String {
     vm.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).take(MAX_ID).collect()
 }
 
-/// The arguments, without [`id`]. Its working directory has to be the machine's, or the jail, as paths of sockets must be short.
+/// Returns Firecracker's arguments, except for [`id`]. Socket paths are relative to keep them short, so the working
+/// directory must be the machine's directory or the jail.
 pub(super) fn argv(vm: &Vm) -> Vec<String> {
-    // Without a log its messages would be on the guest's console.
+    // Without `--log-path`, Firecracker would log to the guest's console.
     let log = if vm.extras.jail.is_some() { MESSAGES } else { "/dev/stderr" };
     let mut words =
         ["--api-sock", API_SOCKET, "--log-path", log, "--level", "Warning"].map(str::to_owned).to_vec();
@@ -411,7 +412,7 @@ mod tests {
         Some(Rate { amount: 1 << 20, period_ms: 100, burst })
     }
 
-    /// A machine with everything.
+    /// Returns a machine that uses every feature.
     fn full() -> Vm {
         let mut vm = Vm { node: None, arguments: String::new(), ..node() };
         vm.drives = vec![Drive {
@@ -447,7 +448,7 @@ mod tests {
         lines.collect::<Vec<_>>().join("\n")
     }
 
-    /// What a version has against a request.
+    /// Returns the error with which the given Firecracker version would reject a request, if any.
     fn complaint(version: Version, request: &Request) -> Option<String> {
         let (method, path) = match &request.to {
             To::Put(path) => ("PUT", path),
@@ -546,7 +547,7 @@ mod tests {
                 }
             }
         }
-        // It would notice.
+        // Check that the validator can reject a request at all.
         assert!(boot(&node(), NEW).unwrap().iter().any(|request| complaint(OLD, request).is_some()));
     }
 
@@ -562,7 +563,7 @@ mod tests {
         let user = Nic::new(node().nics[0].mac, Link::User { publish: Vec::new() });
         assert!(why(Vm { nics: vec![user], ..node() }, NEW).contains("--nic TAP"));
         assert!(why(Vm { arguments: "x".repeat(2000), ..node() }, NEW).contains("longer than"));
-        assert!(why(full(), OLD).contains("`mtu` needs Firecracker 1.16, and 1.8 is installed"));
+        assert!(why(full(), OLD).contains("`mtu` needs Firecracker 1.16, but 1.8 is installed"));
         assert!(why(Vm { nics: Vec::new(), ..full() }, NEW).contains("`metadata` needs an interface"));
         let jail = Some(Owner { uid: 7, gid: 7 });
         assert!(
@@ -576,7 +577,7 @@ mod tests {
         let vm = node();
         let names = VmBoot::drives_argument(&["layer0", "layer1", "spec", "data"]);
         assert!(command_line(&vm).contains(&names), "{}", command_line(&vm));
-        // Others get no such word.
+        // Machines that are not nodes do not get this argument.
         assert!(!command_line(&Vm { node: None::<NodeFiles>, ..vm }).contains("stead."));
     }
 }

@@ -1,5 +1,5 @@
-//! The bodies of Firecracker's API, as its descriptions have them (`firecracker.yaml`, versions 1.8 to 1.16), as far as Stead uses
-//! them. It refuses any other name.
+//! The request bodies that Stead sends to Firecracker, named as in its API specification (`firecracker.yaml`, versions
+//! 1.8 to 1.16). Firecracker rejects unknown fields.
 
 use serde::Serialize;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use stead_model::{
     rates::{Limits, Rate},
 };
 
-/// `InstanceActionInfo`.
+/// `InstanceActionInfo` in the specification.
 #[derive(Serialize)]
 pub(super) struct Action {
     pub action_type: &'static str,
@@ -50,7 +50,7 @@ pub(super) struct BalloonUpdate {
     pub amount_mib: u64,
 }
 
-/// A bucket of tokens. One that holds none, and is never filled, lets everything pass.
+/// A token bucket. A size and refill time of zero disable the limit.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct TokenBucket {
     size: u64,
@@ -78,13 +78,13 @@ pub(super) struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// That of a new device.
+    /// Returns the limiter for a new device, or `None` if it has no limits.
     pub(super) fn new(limits: Limits) -> Option<Self> {
         let [bandwidth, ops] = [limits.bytes, limits.ops].map(|rate| rate.map(Into::into));
         (!limits.is_none()).then_some(Self { bandwidth, ops })
     }
 
-    /// That of a running device: what is not limited any more has to be named, too.
+    /// Returns the limiter for updating a running device. Removed limits must be sent explicitly as unlimited buckets.
     pub(super) fn anew(limits: Limits) -> Self {
         let bucket = |rate: Option<Rate>| Some(rate.map_or(TokenBucket::OPEN, Into::into));
         Self { bandwidth: bucket(limits.bytes), ops: bucket(limits.ops) }
@@ -97,7 +97,7 @@ pub(super) struct Drive {
     pub path_on_host: PathBuf,
     pub is_root_device: bool,
     pub is_read_only: bool,
-    /// Flushes of the guest reach the disk only with `Writeback`.
+    /// Guest flushes reach the disk only with `Writeback`.
     pub cache_type: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub io_engine: Option<&'static str>,
@@ -132,7 +132,7 @@ pub(super) struct PartialNetworkInterface {
     pub tx_rate_limiter: RateLimiter,
 }
 
-/// Which interfaces lead to the metadata. Version 2 answers only who has asked for a token before.
+/// Selects the NICs that can reach the metadata service. Version 2 requires clients to fetch a session token first.
 #[derive(Serialize)]
 pub(super) struct MmdsConfig {
     pub version: &'static str,
@@ -150,7 +150,7 @@ pub(super) struct SerialDevice {
     pub rate_limiter: TokenBucket,
 }
 
-/// `Vm`: `Paused` or `Resumed`.
+/// `Vm` in the specification. The state is `Paused` or `Resumed`.
 #[derive(Serialize)]
 pub(super) struct State {
     pub state: &'static str,
@@ -180,7 +180,7 @@ pub(super) struct MemoryBackend {
     pub backend_path: &'static str,
 }
 
-/// The tap of a restored interface.
+/// Assigns a tap to a NIC when a snapshot is restored.
 #[derive(Serialize)]
 pub(super) struct NetworkOverride<'a> {
     pub iface_id: String,

@@ -1,4 +1,4 @@
-//! Sends requests to Firecracker's API: HTTP on a unix socket.
+//! Sends requests to Firecracker's HTTP API over a Unix socket.
 
 use super::api::{Body, Request, To};
 use http_body_util::{BodyExt, Full, Limited};
@@ -13,34 +13,30 @@ use std::{fs, io, path::Path, time::Duration};
 use stead_os::socket;
 use tokio::time::{Instant, timeout};
 
-/// Firecracker answers within milliseconds; the start waits for the processor, and the rest is for an overloaded host.
+/// Firecracker normally responds within milliseconds. The margin covers starting the vCPUs on an overloaded host.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The longest answer that is read, bytes: a sentence.
+/// The response size limit in bytes. Responses are at most a short error message.
 const MAX_ANSWER: usize = 64 << 10;
 
-/// Why a request had no effect.
+/// A failed API request.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApiError {
-    /// No connection, or it broke.
-    #[error("cannot ask it at its socket")]
+    #[error("cannot reach the API socket")]
     Connection(#[source] io::Error),
-    /// What was to be sent cannot be read.
+    /// The file with the request body cannot be read.
     #[error("cannot read {path}")]
     Unreadable {
-        /// The file.
         path: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It answered with an error.
-    #[error("it refused to set {path} to {body}: {said}")]
+    /// Firecracker responded with an error.
+    #[error("cannot set {path} to {body}: {said}")]
     Refused {
-        /// What was to be set.
         path: String,
-        /// To what, unless that may be secret.
+        /// The request body, or its file name if it may be secret.
         body: String,
-        /// Its own words.
+        /// Firecracker's error message.
         said: String,
     },
 }
@@ -51,13 +47,13 @@ impl ApiError {
     }
 }
 
-/// Its error answers.
+/// The body of an error response.
 #[derive(Deserialize)]
 struct Fault {
     fault_message: String,
 }
 
-/// Sends them one after the other, up to the first that is refused. It may still have to open its socket, until then.
+/// Sends requests in order and stops at the first failure. Waits until `until` for Firecracker to open its socket.
 pub(super) async fn send(socket: &Path, until: Instant, requests: &[Request]) -> Result<(), ApiError> {
     let stream = socket::connect(socket, until).await.map_err(ApiError::Connection)?;
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(ApiError::other)?;
@@ -105,7 +101,7 @@ async fn ask(sender: &mut SendRequest<Full<Bytes>>, request: &Request) -> Result
     })
 }
 
-/// Why it refused a request, by the status and the text of its answer.
+/// Extracts the error message from a failed response, falling back to the status and raw body.
 pub fn refusal(status: &str, text: &[u8]) -> String {
     let said = serde_json::from_slice::<Fault>(text);
     let said = said
@@ -157,7 +153,7 @@ mod tests {
             } => unreachable!(),
         };
         let error = answer.unwrap_err().to_string();
-        assert_eq!(error, "it refused to set /entropy to {\"colour\":\"red\"}: unknown field `colour`");
+        assert_eq!(error, "cannot set /entropy to {\"colour\":\"red\"}: unknown field `colour`");
         assert_eq!(*taken.lock().unwrap(), ["/machine-config", "/mmds", "/entropy"]);
         drop(listener);
         fs::remove_file(&socket).unwrap();

@@ -1,4 +1,4 @@
-//! What a machine's devices have moved: Firecracker says it every minute, and when it is asked, each time what is new.
+//! Accumulates a machine's I/O counters. Firecracker reports deltas once a minute and on request.
 
 use super::api::METRICS;
 use crate::{
@@ -18,12 +18,12 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// The sum so far, in the machine's directory.
+/// The file in the machine's directory that holds the running totals.
 const SUM: &str = "traffic.json";
-/// The longest line that is read, bytes: it has a few hundred numbers for each device.
+/// The line length limit in bytes. A metrics line has a few hundred numbers per device.
 const MAX_LINE: u64 = 4 << 20;
 
-/// What it says at a time, as far as it counts here.
+/// The fields that Stead uses from one metrics line.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct News {
@@ -45,12 +45,12 @@ struct Packets {
     tx_bytes_count: u64,
 }
 
-/// Adds up, until it is dropped.
+/// A background task that accumulates metrics until it is dropped.
 #[derive(Debug)]
 pub(super) struct Counters(JoinHandle<()>);
 
 impl Counters {
-    /// Makes the pipe that Firecracker writes to. What an earlier boot has moved is forgotten.
+    /// Creates the metrics FIFO and resets the totals from the previous boot.
     pub(super) fn start(machine: &Path) -> io::Result<Self> {
         let news = pipe(&machine.join(METRICS))?;
         let sum = machine.join(SUM);
@@ -65,12 +65,12 @@ impl Drop for Counters {
     }
 }
 
-/// The sum so far.
+/// Returns the totals since boot.
 pub(super) fn sum(machine: &Path) -> Option<Traffic> {
     files::read_json(&machine.join(SUM))
 }
 
-/// Makes a named pipe, and opens its reading end. It never ends.
+/// Creates a FIFO and opens it for reading. The reader never sees end of file.
 pub(super) fn pipe(path: &Path) -> io::Result<Receiver> {
     let _ = std::fs::remove_file(path);
     mknodat(CWD, path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;

@@ -1,7 +1,7 @@
-//! A directory that Firecracker is locked into, as a user of its own.
+//! Confines Firecracker to a chroot and runs it as a dedicated user.
 //!
-//! Owns what is in it, and how the process gets there: by Firecracker's own `jailer` where that is installed, else by the same steps
-//! here. [`Jail::plan`] is pure. Everything is mounted for this one process, and gone with it.
+//! Uses Firecracker's `jailer` if it is installed, and otherwise performs the same steps directly. [`Jail::plan`] has
+//! no side effects. All mounts are private to the jailed process and disappear when it exits.
 
 use super::{
     PROGRAM,
@@ -41,18 +41,19 @@ use std::{
 use stead_model::{Bytes, cluster::Backend};
 use stead_os::PathContext;
 
-/// Names of files in a jail; that of a drive is its id.
+/// File names inside a jail. Drives are named after their IDs.
 pub(super) const KERNEL: &str = "kernel";
 pub(super) const INITRD: &str = "initrd";
-/// What Firecracker may take besides the guest's memory: itself, and the host's buffers for its disks.
+/// Memory allowed on top of the guest's, for Firecracker itself and the host's disk buffers.
 const OWN_MEMORY: Bytes = Bytes::mib(128);
-/// What it may run besides the guest's processors.
+/// CPUs allowed on top of the guest's vCPUs.
 const OWN_CPUS: u32 = 1;
-/// Devices that it opens: path, and numbers (Documentation/admin-guide/devices.txt). Random numbers are for tokens of its metadata.
+/// The device nodes that Firecracker opens, with major and minor numbers from Documentation/admin-guide/devices.txt. It
+/// uses `/dev/urandom` for metadata tokens.
 const DEVICES: [(&str, u32, u32); 3] =
     [("dev/kvm", 10, 232), ("dev/net/tun", 10, 200), ("dev/urandom", 1, 9)];
 
-/// The path by which Firecracker finds a file of the machine.
+/// Returns the path under which Firecracker sees a host file: `/name` in a jail, otherwise the host path.
 pub(super) fn seen(vm: &Vm, file: &Path, name: &str) -> PathBuf {
     match vm.extras.jail {
         Some(_) => Path::new("/").join(name),
@@ -60,7 +61,7 @@ pub(super) fn seen(vm: &Vm, file: &Path, name: &str) -> PathBuf {
     }
 }
 
-/// A file of the host that is in the jail, too.
+/// A host file that is bind-mounted into the jail.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 struct Lodger {
     from: PathBuf,
@@ -68,12 +69,12 @@ struct Lodger {
     read_only: bool,
 }
 
-/// A jail, with nothing left to choose.
+/// A fully resolved jail configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Jail {
     #[serde(flatten)]
     owner: Owner,
-    /// The directory that will be its root.
+    /// The directory that becomes the process's root.
     root: PathBuf,
     files: Vec<Lodger>,
     #[serde(skip)]
@@ -87,7 +88,8 @@ pub(super) struct Jail {
 }
 
 impl Jail {
-    /// That of a machine, if it is to have one. `program` is Firecracker, after all links.
+    /// Returns the machine's jail, or `None` if it is not jailed. `program` is the Firecracker binary with symlinks
+    /// resolved.
     pub(super) fn plan(vm: &Vm, program: &Path, jailer: Option<PathBuf>) -> Option<Self> {
         let owner = vm.extras.jail?;
         let lodger =
@@ -97,7 +99,7 @@ impl Jail {
         let drives = vm.drives.iter().enumerate();
         files.extend(drives.map(|(at, drive)| lodger(&drive.path, &format!("drive{at}"), drive.read_only)));
         let id = api::id(vm);
-        // Where the jailer makes it.
+        // Use the same directory layout as the jailer.
         let name = program.file_name().unwrap_or(PROGRAM.name.as_ref());
         let root = Self::top(&vm.dir).join(name).join(&id).join("root");
         Some(Self { owner, root, files, machine: vm.dir.clone(), id, program: program.to_owned(), jailer })
@@ -107,16 +109,17 @@ impl Jail {
         machine.join("jail")
     }
 
-    /// Whether the jail's user may use the files that are not the machine's own. The error is what to do.
+    /// Checks that the jail's user can access the files outside the machine's directory. The error explains how to fix
+    /// the problem.
     pub(super) fn check(&self) -> Result<(), String> {
         if !rustix::process::geteuid().is_root() {
             return Err(
-                "`jail` needs root, who alone can lock a process in: run it as root, or without".into()
+                "`jail` requires root: run the command as root, or without `jail`".into()
             );
         }
         let Owner { uid, gid } = self.owner;
         for Lodger { from, read_only, .. } in self.files.iter().filter(|file| !self.is_own(&file.from)) {
-            // One that is missing is made, or missed later.
+            // A missing file is either created or reported later.
             let Ok(about) = from.metadata() else { continue };
             let shift = match (about.uid() == uid, about.gid() == gid) {
                 (true, _) => 6,
@@ -127,7 +130,8 @@ impl Jail {
             if (about.mode() >> shift) & needed != needed {
                 let what = if *read_only { "read" } else { "write" };
                 return Err(format!(
-                    "`jail`: its user {uid} may not {what} {}: give the file to a user who has nothing else, and name that one: `--jail=UID:GID`",
+                    "`jail`: user {uid} may not {what} {}: chown the file to a dedicated user and pass \
+                     that user with `--jail=UID:GID`",
                     from.display(),
                 ));
             }
@@ -135,12 +139,12 @@ impl Jail {
         Ok(())
     }
 
-    /// Whether a file is the machine's own: it is given to the jail's user.
+    /// Returns whether a file is inside the machine's directory. Such files are chowned to the jail's user.
     fn is_own(&self, file: &Path) -> bool {
         file.starts_with(&self.machine)
     }
 
-    /// The command that starts Firecracker in it.
+    /// Returns the command line that starts Firecracker in the jail.
     pub(super) fn command(&self, arguments: &[String]) -> Vec<String> {
         let Owner { uid, gid } = self.owner;
         let text = |path: &Path| path.display().to_string();
@@ -165,12 +169,12 @@ impl Jail {
         words
     }
 
-    /// Firecracker's path in it.
+    /// Returns the path of the Firecracker binary inside the jail.
     fn inside(&self) -> PathBuf {
         Path::new("/").join(self.program.file_name().unwrap_or(PROGRAM.name.as_ref()))
     }
 
-    /// The cgroups of its process, new and empty.
+    /// Creates empty cgroups for the jailed process.
     pub(super) fn cgroups(&self, vm: &Vm) -> Result<Cgroups, MachineError> {
         let memory = Bytes(vm.memory.0 + OWN_MEMORY.0);
         let mut cgroups = Cgroups::make_alone(&self.id, &self.machine, vm.cpus + OWN_CPUS, memory)?;
@@ -178,7 +182,7 @@ impl Jail {
         Ok(cgroups)
     }
 
-    /// Starts Firecracker in it.
+    /// Starts Firecracker in the jail.
     pub(super) async fn start(
         self: Arc<Self>,
         arguments: &[String],
@@ -217,7 +221,7 @@ impl Jail {
         let process = Tethered::start_by(move || -> Result<Child, MachineError> {
             jail.furnish()?;
             match pids {
-                // The jailer does the rest.
+                // The jailer sets up the chroot itself.
                 Some(pids) => move_into_link_name_space(pids.as_fd(), Some(LinkNameSpaceType::ProcessID))
                     .map_err(io::Error::from)?,
                 None => jail.enter()?,
@@ -227,23 +231,24 @@ impl Jail {
         Ok(Inmate { process: process.await?, _guard: guard })
     }
 
-    /// Makes the directory, with the machine's files in it. The calling thread and its children alone see that.
+    /// Creates the jail directory and mounts the machine's files into it. The mounts are visible only to the calling
+    /// thread and its children.
     fn furnish(&self) -> Result<(), MachineError> {
         sys::unshare_thread(UnshareFlags::NEWNS)?;
         let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
         mount_change("/", private).map_err(io::Error::from)?;
         let (top, Owner { uid, gid }) = (Self::top(&self.machine), self.owner);
-        let own = |path: &Path| chown(path, Some(uid), Some(gid)).at("give away", path);
+        let own = |path: &Path| chown(path, Some(uid), Some(gid)).at("change the owner of", path);
         if !top.exists() {
-            fs::create_dir(&top).at("make", &top)?;
+            fs::create_dir(&top).at("create", &top)?;
         }
-        // Its devices work wherever the machine's directory is.
+        // Use a tmpfs so that device nodes work even if the machine's directory is mounted `nodev`.
         mount("none", &top, "tmpfs", MountFlags::NOSUID, c"mode=0755")
             .map_err(io::Error::from)
             .at("mount", &top)?;
-        fs::create_dir_all(&self.root).at("make", &self.root)?;
+        fs::create_dir_all(&self.root).at("create", &self.root)?;
         let run = self.root.join(RUN);
-        fs::create_dir(&run).at("make", &run)?;
+        fs::create_dir(&run).at("create", &run)?;
         let sockets = self.machine.join(RUN);
         for entry in fs::read_dir(&sockets).at("read", &sockets)?.flatten() {
             own(&entry.path())?;
@@ -261,34 +266,34 @@ impl Jail {
 
     fn lodge(&self, from: &Path, to: &str, read_only: bool) -> Result<(), MachineError> {
         let to = self.root.join(to);
-        File::create(&to).at("make", &to)?;
+        File::create(&to).at("create", &to)?;
         mount_bind(from, &to).map_err(io::Error::from).at("mount", from)?;
         if read_only {
             let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID;
-            mount_remount(&to, flags, c"").map_err(io::Error::from).at("protect", from)?;
+            mount_remount(&to, flags, c"").map_err(io::Error::from).at("remount as read-only", from)?;
         }
         Ok(())
     }
 
-    /// Makes the devices, and the directory the root of the calling thread and its children.
+    /// Creates the device nodes and makes the jail the root directory of the calling thread and its children.
     fn enter(&self) -> Result<(), MachineError> {
         let (root, Owner { uid, gid }) = (&self.root, self.owner);
         self.lodge(&self.program, &self.inside().to_string_lossy()[1..], true)?;
         let net = root.join("dev/net");
-        fs::create_dir_all(&net).at("make", &net)?;
+        fs::create_dir_all(&net).at("create", &net)?;
         for (name, major, minor) in DEVICES {
             let device = root.join(name);
             mknodat(CWD, &device, FileType::CharacterDevice, Mode::RUSR | Mode::WUSR, makedev(major, minor))
                 .map_err(io::Error::from)
-                .at("make", &device)?;
-            chown(&device, Some(uid), Some(gid)).at("give away", &device)?;
+                .at("create", &device)?;
+            chown(&device, Some(uid), Some(gid)).at("change the owner of", &device)?;
         }
-        fs::set_permissions(root, Permissions::from_mode(0o755)).at("protect", root)?;
+        fs::set_permissions(root, Permissions::from_mode(0o755)).at("set the permissions of", root)?;
         let step = |done: rustix::io::Result<()>| done.map_err(io::Error::from).at("enter", root);
-        // What is a root has to be a mount; with the mounts that are in it.
+        // The new root must be a mount point. Bind it recursively to keep the mounts inside it.
         step(rustix::mount::mount_bind_recursive(root, root))?;
         step(chdir(root))?;
-        // The old root is put over the new one, and taken away (pivot_root(2)).
+        // Stack the old root on the new one, then detach it (see pivot_root(2)).
         step(pivot_root(".", "."))?;
         step(unmount(".", UnmountFlags::DETACH))?;
         step(chdir("/"))?;
@@ -297,28 +302,30 @@ impl Jail {
     }
 }
 
-/// The standard streams of a Firecracker.
+/// The standard streams of a Firecracker process.
 pub(super) struct Streams {
     pub input: PipeReader,
     pub output: PipeWriter,
     pub messages: PipeWriter,
 }
 
-/// A Firecracker in its jail.
+/// A Firecracker process, with its PID namespace guard if it was started by the jailer.
 pub(super) struct Inmate {
     pub process: Tethered,
     _guard: Option<Guard>,
 }
 
 impl Inmate {
-    /// One that is in no jail.
+    /// Wraps a process that runs without a jail.
     pub(super) fn free(process: Tethered) -> Self {
         Self { process, _guard: None }
     }
 }
 
-/// The first process of a pid namespace, with which all others in it die. A process that becomes another user's forgets whom it has to
-/// die with, and the jailer makes one of Firecracker.
+/// The init process of a PID namespace. Killing it kills every process in the namespace.
+///
+/// The jailer changes Firecracker's user, which clears the parent-death signal, so this guard ties Firecracker to the
+/// supervisor instead.
 pub(super) struct Guard(Tethered);
 
 impl Drop for Guard {
@@ -328,7 +335,7 @@ impl Drop for Guard {
 }
 
 async fn guard() -> Result<Guard, MachineError> {
-    // It waits for what is never typed.
+    // `cat` blocks forever because nothing is written to this pipe.
     let (never, typed) = io::pipe()?;
     let mut command = Command::new("cat");
     command.env_clear().env("PATH", "/usr/bin:/bin").stdin(never).stdout(Stdio::null()).stderr(Stdio::null());
@@ -344,7 +351,7 @@ async fn guard() -> Result<Guard, MachineError> {
     Ok(Guard(started.await?))
 }
 
-/// Refuses a jail that cannot be.
+/// Returns a function that turns a failed jail check into a [`MachineError`].
 pub(super) fn refused(vm: &Vm) -> impl Fn(String) -> MachineError + '_ {
     |why| MachineError::Spec { name: vm.name.clone(), backend: Backend::Firecracker, why }
 }

@@ -1,6 +1,6 @@
-//! The `firecracker` backend: a machine with a kernel of its own, in Firecracker, which needs KVM.
+//! The `firecracker` backend, which runs each machine as a Firecracker microVM. It requires KVM.
 //!
-//! Owns Firecracker's process, its taps and its logs. Does not own what the guest does.
+//! This module manages the Firecracker process, its taps and its logs. It does not manage anything inside the guest.
 
 mod api;
 mod body;
@@ -44,25 +44,24 @@ use stead_os::{PathContext, chain, note};
 use tokio::{io::AsyncReadExt, sync::watch, task::JoinHandle, time::Instant};
 use version::Version;
 
-/// Firecracker itself.
 const PROGRAM: Tool = Tool { name: "firecracker", package: None };
-/// What its project has to lock it in.
+/// The sandboxing tool that ships with Firecracker.
 const JAILER: &str = "jailer";
-/// The log of its own messages turns over at this size; there are a few lines at most.
+/// The size at which Firecracker's own log is rotated. It normally holds only a few lines.
 const MAX_LOG_BYTES: u64 = 1 << 20;
-/// It listens within milliseconds; the rest is for an overloaded host.
+/// Firecracker normally opens its socket within milliseconds. The margin is for overloaded hosts.
 const LISTEN_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a thread may take to write down what it said last.
+/// Time for the log thread to write out Firecracker's final output.
 const LAST_WORDS: Duration = Duration::from_millis(100);
-/// How long a guest has before ctrl-alt-del is typed again: the kernel forgets it while it starts. Seven within two seconds would make
-/// systemd reboot at once.
+/// The interval for resending Ctrl-Alt-Del, which a kernel ignores while booting. Seven presses within two seconds
+/// would make systemd reboot immediately.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
-/// How long processors must have done nothing at all to be those of a halted kernel. Those of an idle one look at the clock.
+/// How long the vCPUs must use no CPU time before the kernel counts as halted. An idle kernel still handles timer
+/// interrupts.
 const STILL: Duration = Duration::from_secs(1);
-/// It counts within milliseconds when it is asked to.
+/// Firecracker normally flushes its metrics within milliseconds of the request.
 const COUNT_PATIENCE: Duration = Duration::from_millis(300);
 
-/// The backend.
 pub(super) struct Firecracker;
 
 impl Driver for Firecracker {
@@ -84,10 +83,10 @@ impl Driver for Firecracker {
             found.push("firecracker is not installed".to_owned());
         }
         if host.tun != Device::Opens {
-            found.push("/dev/net/tun does not open".to_owned());
+            found.push("cannot open /dev/net/tun".to_owned());
         }
         if !host.kvm_works() {
-            found.push("KVM does not work here, and Firecracker does not emulate".to_owned());
+            found.push("KVM does not work on this host, and Firecracker has no emulation mode".to_owned());
         } else if !host.kvm_lacks.is_empty() {
             found.push(format!("this host's KVM lacks {}", host.kvm_lacks.join(", ")));
         }
@@ -98,7 +97,7 @@ impl Driver for Firecracker {
         Some(Accelerator::Kvm)
     }
 
-    /// Its guests have never run under KVM where Stead is tested: whoever wants it says so.
+    /// Firecracker guests have had too little testing under KVM, so users must select this backend explicitly.
     fn is_automatic(&self) -> bool {
         false
     }
@@ -116,7 +115,7 @@ impl Driver for Firecracker {
     }
 
     fn script(&self, vm: &Vm) -> Result<Script, MachineError> {
-        // Without it, what would be sent to the newest that is known.
+        // If Firecracker is not installed, show the requests for the newest supported version.
         let version = Version::installed().unwrap_or(Version::NEWEST);
         check_kernel(vm)?;
         let mut requests = api::boot(vm, version)?;
@@ -142,7 +141,7 @@ impl Driver for Firecracker {
         &[NodeFiles::DRIVE, API_SOCKET, METRICS, MESSAGES, NEW_SNAPSHOT]
     }
 
-    /// The taps. Firecracker dies with its supervisor.
+    /// Deletes the taps. Firecracker itself is killed when its supervisor exits.
     fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
         failures.note(links::delete(LinkKind::Tap, machines));
@@ -160,7 +159,7 @@ impl Live for Firecracker {
             let before = counters::sum(&vm.dir);
             client::send(&vm.dir.join(API_SOCKET), Instant::now(), &[Request::count()]).await.ok()?;
             let until = Instant::now() + COUNT_PATIENCE;
-            // There may be nothing new.
+            // The totals stay unchanged if there was no new I/O, so the wait is bounded.
             while counters::sum(&vm.dir) == before && Instant::now() < until {
                 tokio::time::sleep(COUNT_PATIENCE / 30).await;
             }
@@ -175,8 +174,8 @@ impl Live for Firecracker {
     fn suspend<'a>(&self, vm: &'a Vm, note: Note<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
             let written = ask(vm, &api::suspend()).await;
-            if let Err(e) = written.and_then(|()| Ok(note().at("look at the disks of", &vm.dir)?)) {
-                // As if nobody had asked.
+            if let Err(e) = written.and_then(|()| Ok(note().at("inspect the disks of", &vm.dir)?)) {
+                // Resume the machine so that a failed suspend has no effect.
                 let _ = ask(vm, &[Request::go_on()]).await;
                 return Err(e);
             }
@@ -194,29 +193,29 @@ impl Live for Firecracker {
     }
 }
 
-/// Sends requests to the Firecracker of a running machine.
+/// Sends API requests to a running machine.
 async fn ask(vm: &Vm, requests: &[Request]) -> Result<(), MachineError> {
     let sent = client::send(&vm.dir.join(API_SOCKET), Instant::now(), requests).await;
     sent.map_err(|e| MachineError::Firecracker(chain(&e)))
 }
 
-/// Refuses a kernel that Firecracker does not boot.
+/// Rejects a kernel that is not an uncompressed ELF file.
 fn check_kernel(vm: &Vm) -> Result<(), MachineError> {
     let mut first = [0; 4];
     let (kernel, _) = vm.own_kernel(Backend::Firecracker)?;
-    // A missing one is somebody else's to report.
+    // A missing kernel is reported elsewhere.
     let read = File::open(kernel).and_then(|mut kernel| kernel.read_exact(&mut first));
     match read.is_ok() && first != *b"\x7fELF" {
         true => Err(MachineError::Spec {
             name: vm.name.clone(),
             backend: Backend::Firecracker,
-            why: format!("it boots uncompressed kernels only (vmlinux), and {} is none", kernel.display()),
+            why: format!("Firecracker requires an uncompressed kernel (vmlinux), but {} is not an ELF file", kernel.display()),
         }),
         false => Ok(()),
     }
 }
 
-/// The jail of a machine that is to have one, if it can be.
+/// Plans and validates the machine's jail. Returns `None` if the machine is not jailed.
 fn planned_jail(vm: &Vm) -> Result<Option<Jail>, MachineError> {
     let program = stead_os::command::find_own(PROGRAM.name).unwrap_or_else(|| PROGRAM.name.into());
     let program = program.canonicalize().unwrap_or(program);
@@ -227,25 +226,25 @@ fn planned_jail(vm: &Vm) -> Result<Option<Jail>, MachineError> {
     Ok(jail)
 }
 
-/// A machine whose disks are there.
+/// A machine whose disks exist and are locked.
 struct Machine {
     vm: Vm,
     version: Version,
     /// The network namespace that Firecracker runs in.
     netns: Option<String>,
-    /// The other end of its serial console; without one it has a log.
+    /// The socket attached to the serial console. Without it, console output goes to a log.
     keyboard: Option<Keyboard>,
-    /// What it is locked into, and held to.
     jail: Option<Arc<Jail>>,
     cgroups: Option<Cgroups>,
-    /// Locked. The lock is this process's, and gone once it closes any descriptor of the file.
+    /// Holds the drive locks. They are POSIX locks, so closing any descriptor of the file in this process releases
+    /// them.
     _drives: Vec<File>,
 }
 
 impl Prepared for Machine {
     fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>> {
         Box::pin(async {
-            // Its limits may have been changed while it ran.
+            // Pick up limits that were changed while the machine was running.
             self.vm.take_changes();
             if let Some(node) = &self.vm.node {
                 node.write_drive(&self.vm.dir, None)?;
@@ -275,7 +274,7 @@ impl Machine {
             links::keep_bridged_tap(&vm.name, tap, bridge, mtu, netns)?;
         }
         let run = vm.dir.join(RUN);
-        files::private_dir(&run).at("make", &run)?;
+        files::private_dir(&run).at("create", &run)?;
         for socket in [Some(&vm.dir.join(API_SOCKET)), vm.extras.vsock.as_ref()].into_iter().flatten() {
             remove_socket(socket);
         }
@@ -284,7 +283,7 @@ impl Machine {
         let log_path = vm.dir.join("firecracker.log");
         files::log_from(log, log_path, MAX_LOG_BYTES).map_err(failed)?;
         let (printed, prints) = io::pipe().map_err(failed)?;
-        // One end of it stays open, or Firecracker would see the end of its input.
+        // Keep the write end open so that Firecracker never sees end of file on stdin.
         let (typed, types) = io::pipe().map_err(failed)?;
         let halted = match &self.keyboard {
             Some(keyboard) => {
@@ -317,7 +316,8 @@ impl Machine {
         let tell = async {
             client::send(&socket, until, &requests).await?;
             if is_suspended {
-                // It never goes on from there a second time: its disks are about to change.
+                // Delete the snapshot before resuming. The disks are about to change, so it must never be restored
+                // again.
                 for file in [SNAPSHOT, MEMORY] {
                     let _ = fs::remove_file(vm.dir.join(file));
                 }
@@ -329,23 +329,23 @@ impl Machine {
                 Ok(()) => return Ok(running),
                 Err(e @ (ApiError::Refused { .. } | ApiError::Unreadable { .. })) => {
                     let hint = match Firecracker.is_suspended(&vm.dir) {
-                        true => format!("; without {} it boots anew", vm.dir.join(SNAPSHOT).display()),
+                        true => format!("; delete {} to boot from scratch", vm.dir.join(SNAPSHOT).display()),
                         false => String::new(),
                     };
                     return Err(MachineError::Firecracker(chain(&e) + &hint));
                 }
                 Err(e) => chain(&e),
             },
-            ended = running.inmate.process.ended() => ended.map_or_else(|e| e.to_string(), |status| format!("it ended: {status}")),
+            ended = running.inmate.process.ended() => ended.map_or_else(|e| e.to_string(), |status| format!("the process exited: {status}")),
         };
-        // Its last words are on their way.
+        // Wait for Firecracker's final output to reach the log.
         tokio::time::sleep(LAST_WORDS).await;
         Err(MachineError::Firecracker(format!("{why}; {}", running.said())))
     }
 
-    /// Starts it as this user, with the host's files.
+    /// Starts Firecracker without a jail, as the current user.
     async fn start_free(&self, streams: Streams) -> Result<Inmate, MachineError> {
-        // Found on this process's own search path: few hosts have it anywhere else.
+        // Resolve the binary with this process's PATH, because Firecracker is rarely installed in a system directory.
         let program = stead_os::command::find_own(PROGRAM.name).ok_or(MachineError::Missing(PROGRAM))?;
         let mut command = Command::new(&program);
         command
@@ -371,14 +371,14 @@ impl Drop for Machine {
     }
 }
 
-/// Removes a socket that an earlier Firecracker has left: it would not make it anew.
+/// Removes a stale socket from an earlier run. Firecracker would refuse to replace it.
 fn remove_socket(path: &Path) {
     if path.symlink_metadata().is_ok_and(|about| about.file_type().is_socket()) {
         let _ = fs::remove_file(path);
     }
 }
 
-/// Passes on the messages of a Firecracker that has no other way to its log.
+/// Copies the log of a jailed Firecracker from its FIFO to the log pipe.
 fn relay(machine: &Path, to: &Streams) -> io::Result<JoinHandle<()>> {
     let mut from = counters::pipe(&machine.join(MESSAGES))?;
     let mut to = to.messages.try_clone()?;
@@ -390,7 +390,7 @@ fn relay(machine: &Path, to: &Streams) -> io::Result<JoinHandle<()>> {
     }))
 }
 
-/// A running Firecracker. It is killed when this is dropped.
+/// A running Firecracker process, which is killed on drop.
 struct Running {
     inmate: Inmate,
     vm: Vm,
@@ -407,8 +407,8 @@ impl Running {
     }
 }
 
-/// Waits until the kernel has said last that it halted, and its processors are still; or, then the answer is no, until all that the
-/// machine has printed is copied, and no more will come.
+/// Waits until the guest halts: its last console line reports a halt and its vCPUs have stopped running. Returns
+/// `false` if the console closes first.
 async fn halts(halted: &mut watch::Receiver<bool>, pid: i32) -> bool {
     while halted.wait_for(|halted| *halted).await.is_ok() {
         let before = processor_time(pid);
@@ -420,7 +420,7 @@ async fn halts(halted: &mut watch::Receiver<bool>, pid: i32) -> bool {
     false
 }
 
-/// Nanoseconds for which each virtual processor has run.
+/// Returns the CPU time of each vCPU thread, in nanoseconds.
 fn processor_time(pid: i32) -> Vec<(PathBuf, String)> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let mut times: Vec<_> = threads
@@ -454,7 +454,7 @@ impl Guest for Running {
     }
     fn exit(&mut self) -> LocalBoxFuture<'_, Exit> {
         Box::pin(async {
-            // First its text, which has the reason of a reboot, then its process.
+            // Drain the console before reaping the process, because the console output explains a reboot.
             if halts(&mut self.halted, self.inmate.process.pid).await {
                 self.inmate.process.signal(Signal::KILL);
                 let _ = self.inmate.process.ended().await;
@@ -462,9 +462,9 @@ impl Guest for Running {
             }
             match self.inmate.process.ended().await {
                 Err(e) => Exit::Crashed(format!("cannot wait for firecracker: {e}")),
-                // The guest's only way to end it is a reset.
+                // Firecracker exits successfully only when the guest resets.
                 Ok(status) if status.success() => Exit::Reboot,
-                Ok(status) => Exit::Crashed(format!("firecracker ended: {status}; {}", self.said())),
+                Ok(status) => Exit::Crashed(format!("firecracker exited: {status}; {}", self.said())),
             }
         })
     }

@@ -1,7 +1,7 @@
-//! The serial console of a Firecracker machine, which has it on Firecracker's standard streams.
+//! Connects a machine's serial console to Firecracker's standard streams.
 //!
-//! Owns the copying, and notices when the guest's last words are that it has halted: Firecracker has no power off, and would run
-//! for ever.
+//! Also watches the output for the kernel's halt message. Firecracker has no power-off device, so it would otherwise
+//! keep running after the guest shuts down.
 
 use std::{
     io::{self, PipeReader, PipeWriter, Read, Write},
@@ -11,10 +11,11 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// As much of the end of the text as has the kernel's last line.
+/// How many bytes of recent output to keep: enough for the kernel's last line.
 const END: usize = 200;
 
-/// Copies what a boot prints, until its end. The answer is whether the kernel has said last that it halted.
+/// Copies console output until end of file. The returned channel reports whether the last line is the kernel's halt
+/// message.
 pub(super) fn copy(
     mut from: PipeReader,
     mut to: impl Write + Send + 'static,
@@ -41,7 +42,7 @@ pub(super) fn copy(
     Ok(is_halted)
 }
 
-/// Whether the text ends with what Linux prints before it stops its processors for good (kernel/reboot.c).
+/// Returns whether the output ends with a message that Linux prints just before it halts (kernel/reboot.c).
 fn says_halted(end: &[u8]) -> bool {
     let text = String::from_utf8_lossy(end);
     let Some(line) = text.strip_suffix('\n').and_then(|text| text.lines().last()) else { return false };
@@ -50,7 +51,7 @@ fn says_halted(end: &[u8]) -> bool {
     said == "Power down" || said.ends_with("System halted") || said.ends_with("System halted instead")
 }
 
-/// What is typed, for whichever boot runs.
+/// Forwards console input to the current Firecracker process, across reboots.
 #[derive(Debug)]
 pub(super) struct Keyboard {
     socket: UnixStream,
@@ -58,7 +59,7 @@ pub(super) struct Keyboard {
 }
 
 impl Keyboard {
-    /// Reads `socket` until this is dropped.
+    /// Starts a thread that reads `socket` until this value is dropped.
     pub(super) fn new(socket: OwnedFd) -> io::Result<Self> {
         let socket = UnixStream::from(socket);
         let boot = Arc::new(Mutex::new(None::<PipeWriter>));
@@ -74,19 +75,19 @@ impl Keyboard {
         Ok(Self { socket, boot })
     }
 
-    /// From now on what is typed goes there.
+    /// Sends all further input to `boot`.
     pub(super) fn connect(&self, boot: PipeWriter) {
         *self.boot.lock().unwrap_or_else(PoisonError::into_inner) = Some(boot);
     }
 
-    /// Where the machine's text goes.
+    /// Returns the stream to which console output is written.
     pub(super) fn screen(&self) -> io::Result<UnixStream> {
         self.socket.try_clone()
     }
 }
 
 impl Drop for Keyboard {
-    /// Whoever reads the screen sees its end, and the thread that reads the keyboard ends.
+    /// Closes the socket, which signals end of file to the client and stops the input thread.
     fn drop(&mut self) {
         let _ = self.socket.shutdown(std::net::Shutdown::Both);
     }

@@ -1,34 +1,34 @@
-//! Versions of Firecracker, and what each brought.
+//! Detects the installed Firecracker version and lists the version that introduced each feature.
 
 use super::PROGRAM;
 use crate::MachineError;
 use std::{fmt, str::FromStr, time::Duration};
 use stead_os::{Program, chain};
 
-/// It answers within milliseconds; the rest is for an overloaded host.
+/// `--version` normally returns within milliseconds. The margin is for overloaded hosts.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A version of Firecracker, which decides what it can be told.
+/// A Firecracker version as (major, minor). It determines which API fields can be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Version(pub u32, pub u32);
 
 impl Version {
-    /// Describes its devices by ACPI; kernels of distributions know no other way.
+    /// The first version that describes devices through ACPI, which distribution kernels require.
     pub(super) const OLDEST: Self = Self(1, 8);
-    /// The newest whose API description was read.
+    /// The newest version whose API specification Stead was checked against.
     pub(super) const NEWEST: Self = Self(1, 16);
-    /// A machine can be restored with other taps.
+    /// Adds restoring a snapshot with different taps.
     pub(super) const NETWORK_OVERRIDES: Self = Self(1, 12);
-    /// Its devices can be on a PCI bus, which has room for more and is faster.
+    /// Adds a PCI bus, which is faster than MMIO and supports more devices.
     pub(super) const PCI: Self = Self(1, 13);
-    /// Tells guests the MTU of their interfaces.
+    /// Adds passing a NIC's MTU to the guest.
     pub(super) const MTU: Self = Self(1, 16);
-    /// Can limit what a console prints.
+    /// Adds rate limiting of console output.
     pub(super) const CONSOLE_RATE: Self = Self(1, 16);
-    /// Can set a restored machine's clock forward.
+    /// Adds advancing the guest clock when a snapshot is restored.
     pub(super) const CLOCK: Self = Self(1, 16);
 
-    /// That of the program on the search path.
+    /// Returns the version of the `firecracker` binary on `PATH`.
     pub(super) fn installed() -> Result<Self, MachineError> {
         let failed = |why: String| MachineError::Firecracker(why);
         let program = stead_os::command::find_own(PROGRAM.name).ok_or(MachineError::Missing(PROGRAM))?;
@@ -37,17 +37,17 @@ impl Version {
         let version: Self = text
             .split_whitespace()
             .find_map(|word| word.strip_prefix('v')?.parse().ok())
-            .ok_or_else(|| failed(format!("it does not say its version: {text:?}")))?;
+            .ok_or_else(|| failed(format!("cannot find a version in the output of `firecracker --version`: {text:?}")))?;
         match version < Self::OLDEST {
-            true => Err(failed(format!("version {version} is too old; {} or newer is needed", Self::OLDEST))),
+            true => Err(failed(format!("version {version} is too old; {} or newer is required", Self::OLDEST))),
             false => Ok(version),
         }
     }
 
-    /// Refuses an option that came later.
+    /// Fails if `option` requires a newer version than this one.
     pub(super) fn need(self, option: &str, since: Self) -> Result<(), String> {
         match self < since {
-            true => Err(format!("`{option}` needs Firecracker {since}, and {self} is installed")),
+            true => Err(format!("`{option}` needs Firecracker {since}, but {self} is installed")),
             false => Ok(()),
         }
     }
@@ -79,6 +79,6 @@ mod tests {
         assert_eq!(version("1.9-dev"), Version(1, 9));
         assert!(version("1.8.0") < version("1.13.2") && "x".parse::<Version>().is_err());
         let why = Version::OLDEST.need("console_rate", Version::CONSOLE_RATE).unwrap_err();
-        assert_eq!(why, "`console_rate` needs Firecracker 1.16, and 1.8 is installed");
+        assert_eq!(why, "`console_rate` needs Firecracker 1.16, but 1.8 is installed");
     }
 }

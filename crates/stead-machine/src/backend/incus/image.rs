@@ -1,7 +1,8 @@
-//! A machine's layers as an image of Incus and LXD.
+//! Packs a machine's layers into an Incus or LXD image.
 //!
-//! A container mounts no squashfs, so the image has each layer as a folder, and `stead-node` as its init: that makes the node's root of
-//! them as it does in namespaces, and the instance's own disk never changes.
+//! A container cannot mount squashfs, so the image holds each layer as a directory and uses `stead-node` as its init.
+//! `stead-node` assembles the root from the layers, as it does on the namespace backend, so the instance's own disk
+//! never changes.
 
 use super::objects::{LAYERS_DIR, SPEC_DIR};
 use crate::{
@@ -19,12 +20,13 @@ use std::{
 };
 use stead_os::{PathContext, PathError, Program, command::said};
 
-/// How the aliases of a cluster's images begin.
+/// Returns the alias prefix shared by all images of a cluster.
 pub(super) fn prefix(hosting: &Hosting) -> String {
     format!("stead/{}/", hosting.owner)
 }
 
-/// The alias of a machine's image. Files of the store are named by their digests.
+/// Returns the alias of a machine's image. Hashing the file names is enough, because store files are named after their
+/// digests.
 pub(super) fn alias(spec: &MachineSpec, hosting: &Hosting) -> String {
     let mut sum = Sha256::new();
     for file in spec.layers.iter().chain([&spec.stead_node]) {
@@ -33,14 +35,15 @@ pub(super) fn alias(spec: &MachineSpec, hosting: &Hosting) -> String {
     prefix(hosting) + &sum.finalize()[..6].iter().map(|byte| format!("{byte:02x}")).collect::<String>()
 }
 
-/// Packs the image into an empty, private folder; returns its metadata and its root. May be dropped at any moment.
+/// Packs the image in an empty, private directory and returns the paths of its metadata and root filesystem.
+/// Cancel-safe.
 pub(super) async fn pack(spec: &MachineSpec, alias: &str, dir: &Path) -> Result<[PathBuf; 2], PathError> {
     let root = dir.join("root");
     let at = |path: &str| root.join(path.trim_start_matches('/'));
     for folder in ["", "/dev", "/etc", "/proc", "/sys", "/tmp", "/sbin", "/machine", LAYERS_DIR, SPEC_DIR] {
         let mode = Permissions::from_mode(if folder == SPEC_DIR { 0o700 } else { 0o755 });
         let path = at(folder);
-        fs::create_dir(&path).and_then(|()| fs::set_permissions(&path, mode)).at("make", &path)?;
+        fs::create_dir(&path).and_then(|()| fs::set_permissions(&path, mode)).at("create", &path)?;
     }
     let init = at("/sbin/init");
     fs::copy(&spec.stead_node, &init)
@@ -76,7 +79,7 @@ async fn run(program: &Program) -> io::Result<()> {
     }
 }
 
-/// The tar with `metadata.yaml`. JSON is YAML.
+/// Returns a tar archive containing `metadata.yaml`. The file is written as JSON, which is valid YAML.
 fn described(spec: &MachineSpec, alias: &str) -> io::Result<Vec<u8>> {
     let text = serde_json::json!({
         "architecture": std::env::consts::ARCH,

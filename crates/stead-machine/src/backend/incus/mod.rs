@@ -1,13 +1,14 @@
-//! The `incus` backend: a machine is a system container of a cluster of Incus or LXD that trusts this host.
+//! The `incus` backend, which runs each machine as a system container on a trusted Incus or LXD remote.
 //!
 //! ```text
-//! this host                                                  members of that cluster
-//! cluster's bridge -- stand-in -- supervisor == exec ==>     instance -- bridge -- VXLAN -- bridge -- instance
+//! this host                                                  members of the remote
+//! cluster's bridge -- proxy -- supervisor == exec ==>        instance -- bridge -- VXLAN -- bridge -- instance
 //! ```
-//! Nodes reach each other without this host. It reaches them through a [`stand_in`] for each, so that agents, published ports and
-//! clients work as with every other backend. [`objects`] are what the cluster is asked for, as values; [`site`] makes and removes them.
+//! Traffic between nodes does not pass through this host. This host reaches each node through a [`proxy`], so agents,
+//! published ports and clients work as they do on other backends. [`objects`] describes the remote's objects, and
+//! [`remote`] creates and deletes them.
 //!
-//! Unlike other machines, an instance outlives a supervisor that is killed. The next one replaces it.
+//! Unlike other machines, an instance keeps running if its supervisor is killed. The next supervisor replaces it.
 
 mod image;
 mod objects;
@@ -36,10 +37,9 @@ use stead_fleet::remote::RemoteError;
 use stead_model::cluster::Backend;
 use stead_os::PathContext;
 
-/// A first start includes packing the image, its upload, and its way to the member.
+/// The first start includes packing the image, uploading it and copying it to the target member.
 const PATIENCE: Patience = Patience { agent: Duration::from_secs(540), running: Duration::from_secs(580) };
 
-/// The backend.
 pub(super) struct Incus;
 
 impl Driver for Incus {
@@ -47,14 +47,14 @@ impl Driver for Incus {
         Profile { cpus: None, memory: None, patience: PATIENCE }
     }
 
-    /// Those that every host of Stead needs anyway.
+    /// This backend needs no programs beyond those that Stead always requires.
     fn tools(&self) -> &'static [Tool] {
         &[]
     }
 
     fn obstacles(&self, host: &HostFacts) -> Vec<String> {
-        // The files of an image keep their owners while it is packed.
-        (!host.root).then(|| "stead does not run as root".to_owned()).into_iter().collect()
+        // Packing an image requires root to preserve file ownership.
+        (!host.root).then(|| "stead is not running as root".to_owned()).into_iter().collect()
     }
 
     fn accelerator(&self, _: &HostFacts) -> Option<Accelerator> {
@@ -70,7 +70,7 @@ impl Driver for Incus {
     }
 
     fn prepare(&self, spec: &Arc<MachineSpec>) -> Result<Box<dyn Prepared>, MachineError> {
-        let hosting = spec.hosting.clone().ok_or_else(|| refused(spec.name.as_str(), "it has no remote"))?;
+        let hosting = spec.hosting.clone().ok_or_else(|| refused(spec.name.as_str(), "no remote is configured"))?;
         let file = hosting.network.join("network.json");
         let network = stead_files::read_json(&file)
             .and_then(|read| read.ok_or_else(|| io::ErrorKind::NotFound.into()))
@@ -87,7 +87,7 @@ impl Driver for Incus {
         Err(refused(&vm.name, ONLY_NODES))
     }
 
-    /// Their instances, and the links of their stand-ins.
+    /// Deletes the machines' instances and the veths of their proxies.
     fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
         failures.note(links::delete(LinkKind::Veth, machines));
@@ -100,7 +100,7 @@ impl Driver for Incus {
         true
     }
 
-    /// Their volumes, or all of the cluster: its networks and images, too.
+    /// Deletes the machines' volumes. When the entire cluster is deleted, also deletes its networks and images.
     fn discard(&self, machines: &[&MachineSpec], extent: Extent) -> Result<(), TeardownError> {
         there(machines, async |site| match extent {
             Extent::Machines => {
@@ -111,14 +111,15 @@ impl Driver for Incus {
     }
 }
 
-const ONLY_NODES: &str = "only nodes of clusters run on a remote";
+const ONLY_NODES: &str = "standalone machines cannot run on a remote; only cluster nodes can";
 
 fn refused(name: &str, why: &str) -> MachineError {
     MachineError::Spec { name: name.to_owned(), backend: Backend::Incus, why: why.to_owned() }
 }
 
-/// Removes something from the remote of a cluster's machines. Blocks, also inside a runtime. A remote that was forgotten is left alone:
-/// that is how a cluster is taken down whose remote is gone for good.
+/// Runs `remove` against the machines' remote. Blocks the calling thread, and is safe to call inside a runtime.
+///
+/// Does nothing if the remote has been forgotten, so that a cluster can still be taken down after its remote is lost.
 fn there(
     machines: &[&MachineSpec],
     remove: impl AsyncFnOnce(&Site<'_>) -> Result<(), RemoteMachineError> + Send,
@@ -145,7 +146,7 @@ struct Machine {
     spec: Arc<MachineSpec>,
     hosting: Hosting,
     network: HostNetworkSpec,
-    /// Whether its instance was made and started.
+    /// The result of creating and starting the instance.
     made: Option<Result<(), RemoteMachineError>>,
 }
 

@@ -1,7 +1,8 @@
-//! What a remote is asked to make for a machine, as values. Pure.
+//! Builds the instance, network and volume definitions for a machine on a remote. Sends no requests.
 //!
-//! Each object carries its cluster's mark ([`OWNER`]) and its own name ([`ITSELF`]), and nothing without both is ever changed: a copy that
-//! somebody has made has the same settings, and is theirs. No setting has a secret: everybody who may list instances reads them.
+//! Each object is labelled with its cluster ([`OWNER`]) and its own name ([`ITSELF`]), and Stead changes an object only
+//! if both labels match. A user's copy of an object has the same labels but a different name, so it is left alone. The
+//! settings contain no secrets, because every client that can list instances can read them.
 
 use crate::{MachineSpec, network::BridgeSpec, spec::Hosting};
 use ipnet::IpNet;
@@ -17,13 +18,13 @@ use stead_model::{
 };
 use stead_placement::settings;
 
-/// Key of the cluster's mark, [`Hosting::owner`].
+/// The config key that holds the owning cluster's ID, [`Hosting::owner`].
 pub(super) const OWNER: &str = "user.stead.owner";
-/// Key of an instance's name, or of a volume's `POOL/NAME`.
+/// The config key that holds an instance's name or a volume's `POOL/NAME`.
 pub(super) const ITSELF: &str = "user.stead.itself";
-/// Key of a volume that names its machine.
+/// The config key that holds the name of a volume's machine.
 pub(super) const NODE: &str = "user.stead.node";
-/// Networks of other projects would have to be OVN's.
+/// Networks in any other project would have to be OVN networks.
 pub(super) const PROJECT: &str = "default";
 
 fn config<const N: usize>(pairs: [(&str, &str); N]) -> Config {
@@ -34,19 +35,21 @@ pub(super) fn instance_name(spec: &MachineSpec) -> String {
     format!("{}-{}", spec.cluster, spec.name)
 }
 
-/// Names a network, and numbers its tunnel.
+/// Returns a hash from which a network's name and VXLAN ID are derived.
 fn mark(hosting: &Hosting, bridge: &str) -> u32 {
     let digest = Sha256::digest(format!("{}/{bridge}", hosting.owner));
     u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
 }
 
-/// Short: with `-vx`, it names a link on each member.
+/// Returns the network's name on the remote. It is short because the name plus `-vx` must be a valid interface name.
 pub(super) fn network_name(hosting: &Hosting, bridge: &str) -> String {
     format!("stead{:07x}", mark(hosting, bridge) >> 4)
 }
 
-/// A bridge on each member, with the address that this host has in other clusters: each member is the router and name server of its
-/// own instances. In a cluster, VXLAN to a multicast group joins the bridges.
+/// Returns the config of a bridge network that exists on every member.
+///
+/// Each bridge gets the address that this host has in a local cluster, so each member is the router and DNS server for
+/// its own instances. On a clustered remote, multicast VXLAN connects the bridges.
 pub(super) fn network(hosting: &Hosting, domain: &str, bridge: &BridgeSpec, is_cluster: bool) -> Config {
     let mut all =
         config([(OWNER, &hosting.owner), ("bridge.mtu", &bridge.mtu.to_string()), ("dns.domain", domain)]);
@@ -55,7 +58,7 @@ pub(super) fn network(hosting: &Hosting, domain: &str, bridge: &BridgeSpec, is_c
         all.insert(format!("{family}.address"), address.map_or("none".to_owned(), ToString::to_string));
         if address.is_some() {
             all.insert(format!("{family}.nat"), bridge.nat.to_string());
-            // The servers of all members would answer.
+            // Disable DHCP, or the server on every member would respond.
             all.insert(format!("{family}.dhcp"), "false".to_owned());
         }
     }
@@ -65,32 +68,33 @@ pub(super) fn network(hosting: &Hosting, domain: &str, bridge: &BridgeSpec, is_c
     });
     all.insert("raw.dnsmasq".to_owned(), records.collect());
     if is_cluster {
-        // An identifier has 24 bits, and 0 stands for the default.
+        // A VXLAN ID has 24 bits, and 0 selects the default ID.
         let id = (mark(hosting, &bridge.name) >> 8).max(2).to_string();
         all.extend(config([("tunnel.vx.protocol", "vxlan"), ("tunnel.vx.id", &id)]));
     }
     all
 }
 
-/// The prefixes in the settings of a network.
+/// Returns the IPv4 and IPv6 prefixes in a network's config.
 pub(super) fn prefixes(network: &Network) -> impl Iterator<Item = IpNet> {
     ["ipv4.address", "ipv6.address"].into_iter().filter_map(|key| network.config.get(key)?.parse().ok())
 }
 
-/// Whose addresses a bridge would hide from the members, of those that are `taken`, each with whose it is.
+/// Returns an error message if the bridge's subnet overlaps one that the remote already uses. Each entry of `taken` is
+/// a prefix and a description of its user.
 pub(super) fn clash(bridge: &BridgeSpec, taken: &[(IpNet, String)]) -> Option<String> {
     bridge.addresses.iter().find_map(|own| {
         let (_, whose) =
             taken.iter().find(|(other, _)| own.contains(&other.addr()) || other.contains(&own.addr()))?;
         Some(format!(
-            "network {} has {}, as {whose} has: give it other addresses under `networks`",
+            "network {} uses {}, which overlaps {whose}: choose other addresses under `networks`",
             bridge.name,
             own.trunc()
         ))
     })
 }
 
-/// Settings of the volume for a disk.
+/// Returns the config of a disk's volume.
 pub(super) fn volume(spec: &MachineSpec, hosting: &Hosting, itself: &str, size: Bytes) -> Config {
     config([
         (OWNER, &hosting.owner),
@@ -100,8 +104,10 @@ pub(super) fn volume(spec: &MachineSpec, hosting: &Hosting, itself: &str, size: 
     ])
 }
 
-/// The instance, without its source. `volumes` are the names of its disks' volumes, in their order. It has the usual profile,
-/// without its `unwanted` devices.
+/// Returns the instance definition, without an image source.
+///
+/// `volumes` names the volume of each disk, in order. The instance uses the default profile, with the `unwanted`
+/// devices masked.
 pub(super) fn instance(
     spec: &MachineSpec,
     hosting: &Hosting,
@@ -116,17 +122,18 @@ pub(super) fn instance(
         (settings::GROUP_MODE, "spread"),
         (settings::GROUP_STRENGTH, "preferred"),
         (settings::GROUP_DOMAINS, "preferred"),
-        // Its volumes are its member's. What runs on it survives the loss of a node by itself.
+        // The instance's volumes are local to its member, and the nested cluster tolerates the loss of a node.
         (settings::PIN, "true"),
         ("cluster.evacuate", "stop"),
-        // Whatever the profile says.
+        // Override the profile.
         ("boot.autostart", "true"),
         ("security.protection.delete", "false"),
         ("security.nesting", "true"),
         ("security.privileged", &hosting.privileged.to_string()),
     ]);
     if hosting.privileged {
-        // The engine's profile denies what kubelet and runc write in /proc (canonical/lxd#6013, lxc/incus#2623).
+        // The engine's AppArmor profile denies writes to /proc that kubelet and runc need (canonical/lxd#6013,
+        // lxc/incus#2623).
         own.extend(config([("raw.lxc", "lxc.apparmor.profile=unconfined")]));
     }
     own.extend(spec.cpus.map(|cpus| ("limits.cpu".to_owned(), cpus.to_string())));
@@ -153,16 +160,16 @@ pub(super) fn instance(
     }
 }
 
-/// Where an instance has its spec.
+/// The directory in the instance that holds the node spec.
 pub(super) const SPEC_DIR: &str = "/machine/spec";
-/// Where its image has the layers, by their numbers.
+/// The directory in the image that holds the layers, in numbered subdirectories.
 pub(super) const LAYERS_DIR: &str = "/machine/layers";
 
 fn disk_dir(serial: &str) -> String {
     format!("/machine/disks/{serial}")
 }
 
-/// What its first process boots with. `routers`: the member's bridges.
+/// Returns the boot configuration for the instance's init. `routers` are the bridges of the instance's member.
 pub(super) fn boot(spec: &MachineSpec, routers: Vec<Neighbour>) -> NamespaceBoot {
     let disks: BTreeMap<_, _> =
         spec.disks.iter().map(|disk| (disk.serial.clone(), disk_dir(&disk.serial).into())).collect();
@@ -221,9 +228,9 @@ mod tests {
 
     #[test]
     fn addresses_of_others_are_not_taken() {
-        let beside = |prefix: &str| clash(&lan(), &[(prefix.parse().unwrap(), "its network br".to_owned())]);
+        let beside = |prefix: &str| clash(&lan(), &[(prefix.parse().unwrap(), "the remote's network br".to_owned())]);
         assert_eq!(beside("10.89.0.1/24"), None);
-        assert!(beside("10.88.1.5/16").unwrap().contains("10.88.0.0/24, as its network br has"));
+        assert!(beside("10.88.1.5/16").unwrap().contains("10.88.0.0/24, which overlaps the remote's network br"));
         assert!(beside("10.88.0.7/32").is_some());
     }
 

@@ -1,4 +1,6 @@
-//! Makes and removes what a cluster has on its remote. Each step looks before it acts, so whatever was killed is gone on with.
+//! Creates and deletes a cluster's instances, networks, volumes and images on its remote.
+//!
+//! Each step checks the current state first, so an interrupted command can be resumed.
 
 use super::{
     image,
@@ -46,63 +48,57 @@ use stead_os::{PathContext, PathError, chain, note};
 use stead_placement::{Policy, snapshot::InstanceKind};
 use tokio::time::sleep;
 
-/// Time limit for the server to make or remove something small.
+/// The timeout for quick create and delete operations.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Pause between two looks at what another process does.
 const LOOK: Duration = Duration::from_millis(100);
-/// An instance that is being started or stopped is deleted at the next try, at most so often.
+/// The maximum number of attempts to delete an instance. Deletion fails while the instance is starting or stopping.
 const TRIES: u32 = 30;
-/// The fingerprints of the images that were sent, in the directory of the cluster's network.
+/// The file in the cluster's network directory that lists the fingerprints of uploaded images.
 const IMAGES: &str = "remote-images.json";
 
-/// Why something of a machine is not made or removed on its remote.
+/// A failure to create or delete a machine's resources on its remote.
 #[derive(Debug, thiserror::Error)]
 pub enum RemoteMachineError {
-    /// It is not known, or does not answer.
+    /// The remote is unknown or unreachable.
     #[error(
-        "cannot use remote {remote} (if it is gone for good, `stead fleet forget {remote}` lets `stead down` end without it)"
+        "cannot connect to remote {remote} (if it no longer exists, run `stead fleet forget {remote}` so \
+         that `stead down` can finish without it)"
     )]
     Connect {
-        /// The remote.
         remote: RemoteName,
-        /// Why.
         #[source]
         source: RemoteError,
     },
-    /// A request failed.
     #[error("remote {remote}: cannot {what}")]
     Ask {
-        /// The remote.
         remote: RemoteName,
-        /// What was tried.
+        /// The attempted action, as a verb phrase.
         what: String,
-        /// Why.
         #[source]
         source: Box<Error>,
     },
-    /// What is there is in the way.
+    /// The state of the remote prevents the operation.
     #[error("remote {remote}: {why}")]
     Refused {
-        /// The remote.
         remote: RemoteName,
-        /// What, and what helps.
+        /// The problem and how to fix it.
         why: String,
     },
-    /// A file on this host.
+    /// A local file operation failed.
     #[error(transparent)]
     Path(#[from] PathError),
 }
 
 type Result<T> = std::result::Result<T, RemoteMachineError>;
 
-/// A remote, for one cluster.
+/// A connection to a remote, scoped to the objects of one cluster.
 pub(super) struct Site<'a> {
     hosting: &'a Hosting,
     pub(super) client: Client,
 }
 
 impl<'a> Site<'a> {
-    /// Connects to whichever member answers.
+    /// Connects to the first member that responds.
     pub(super) async fn connect(hosting: &'a Hosting) -> Result<Self> {
         let client = async { Remotes::of_fleet(&hosting.fleet).get(&hosting.remote)?.connect().await };
         let failed = |source| RemoteMachineError::Connect { remote: hosting.remote.clone(), source };
@@ -127,7 +123,7 @@ impl<'a> Site<'a> {
         self.client.run(request, PATIENCE).await.map(drop).map_err(self.asking(what))
     }
 
-    /// Runs a request that needs every member, as those about networks do.
+    /// Runs a request that requires every member to be online, such as a network change.
     async fn run_on_all(&self, request: &Request, what: String) -> Result<()> {
         match self.client.run(request, PATIENCE).await {
             Ok(_) => Ok(()),
@@ -135,12 +131,12 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// The engine's words for a member that is away do not name it.
+    /// Converts an engine error, naming the offline member if there is one. The engine's own message does not name it.
     async fn explained(&self, error: Error, what: String) -> RemoteMachineError {
         let members = self.members().await.unwrap_or_default();
         match members.iter().find(|member| member.status == "Offline") {
             Some(away) => self.refused(format!(
-                "cannot {what} while member {} is offline: start it, or remove it from its cluster ({})",
+                "cannot {what} while member {} is offline: start the member or remove it from its cluster ({})",
                 away.server_name,
                 chain(&error)
             )),
@@ -148,21 +144,22 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Makes a machine's instance anew, and starts it. May be dropped at any moment.
+    /// Recreates a machine's instance and starts it. Cancel-safe.
     pub(super) async fn launch(&self, spec: &MachineSpec, network: &HostNetworkSpec) -> Result<()> {
         let name = objects::instance_name(spec);
         if self.instance(&name).await?.is_some_and(|there| !self.owns(&there.config, &name)) {
             return Err(
-                self.refused(format!("instance {name} is not this cluster's: give the cluster another name"))
+                self.refused(format!("instance {name} already exists and does not belong to this cluster: choose another cluster name"))
             );
         }
-        // Machines take turns: what they share is made once, and each is placed where the others are known.
+        // Launch one machine at a time, so that shared objects are created once and placement sees the earlier
+        // instances.
         let turn = self.turn().await?;
         let members = self.members().await?;
         self.make_networks(network, &members).await?;
         let fingerprint = self.make_image(spec).await?;
         let (pool, unwanted) = self.profile().await?;
-        // That of a supervisor that was killed.
+        // Remove any instance left by a killed supervisor.
         self.remove_instance(&name, Duration::from_secs(spec.stop_timeout_s.into())).await?;
         let names = spec.disks.iter().map(|disk| volume_name(&name, disk)).collect::<Result<Vec<_>>>()?;
         let new = NewInstance {
@@ -181,15 +178,15 @@ impl<'a> Site<'a> {
             if !volumes.iter().any(|there| there.name == *volume) {
                 let config = objects::volume(spec, self.hosting, &format!("{pool}/{volume}"), disk.size);
                 let make = storage::create_volume(&pool, PROJECT, volume, "filesystem", &config, member);
-                self.run(&make, format!("make volume {volume}")).await?;
+                self.run(&make, format!("create volume {volume}")).await?;
             }
         }
-        note(format!("instance {name} is made on {}", member.unwrap_or(self.hosting.remote.as_str())));
+        note(format!("creating instance {name} on {}", member.unwrap_or(self.hosting.remote.as_str())));
         let is_listed = async {
             while self.client.instance(PROJECT, &name).await.is_err() {
                 sleep(LOOK).await;
             }
-            // Unpacking takes long, and concerns nobody else.
+            // Unpacking the image is slow and does not affect other machines, so release the lock now.
             drop(turn);
             pending().await
         };
@@ -197,7 +194,7 @@ impl<'a> Site<'a> {
             made = self.client.create_instance(PROJECT, member, &new) => made,
             never = is_listed => never,
         };
-        made.map_err(self.asking(format!("make instance {name}")))?;
+        made.map_err(self.asking(format!("create instance {name}")))?;
         self.give_spec(spec, &name, self.routers(spec, network, member).await?).await?;
         let started = self.client.set_instance_state(PROJECT, &name, StateAction::Start, PATIENCE).await;
         started.map_err(self.asking(format!("start instance {name}")))
@@ -217,11 +214,11 @@ impl<'a> Site<'a> {
         match self.client.instance(PROJECT, name).await {
             Ok(found) => Ok(Some(found.value)),
             Err(e) if e.is_not_found() => Ok(None),
-            Err(e) => Err(self.explained(e, format!("look at instance {name}")).await),
+            Err(e) => Err(self.explained(e, format!("inspect instance {name}")).await),
         }
     }
 
-    /// None of a server that is in no cluster.
+    /// Lists the cluster members. The list is empty for a standalone server.
     async fn members(&self) -> Result<Vec<Member>> {
         let members = async {
             match self.client.server_info().await?.environment.server_clustered {
@@ -236,7 +233,7 @@ impl<'a> Site<'a> {
         self.client.networks(PROJECT).await.map_err(self.asking("list networks"))
     }
 
-    /// The cluster's own.
+    /// Lists the volumes in `pool` that belong to this cluster.
     async fn volumes(&self, pool: &str) -> Result<Vec<Volume>> {
         let all =
             self.client.volumes(pool, Scope::Project(PROJECT)).await.map_err(self.asking("list volumes"))?;
@@ -248,20 +245,20 @@ impl<'a> Site<'a> {
             .collect())
     }
 
-    /// The pool of the usual profile's root disk, and the names of all its devices.
+    /// Returns the default profile's root disk pool and the names of all its devices.
     async fn profile(&self) -> Result<(String, Vec<String>)> {
         let profile =
-            self.client.profile(PROJECT, "default").await.map_err(self.asking("read its profile"))?;
+            self.client.profile(PROJECT, "default").await.map_err(self.asking("read the default profile"))?;
         let is_root = |device: &&Config| device.get("path").is_some_and(|path| path == "/");
         let pool = profile.value.devices.values().find(is_root).and_then(|root| root.get("pool")).cloned();
         let pool = pool.ok_or_else(|| {
-            self.refused("the profile `default` has no root disk, which would name the pool".into())
+            self.refused("cannot choose a storage pool: the profile `default` has no root disk".into())
         })?;
         Ok((pool, profile.value.devices.into_keys().collect()))
     }
 
-    /// The prefixes that members use apart from one network: in other networks, on the interfaces of the one that answers, and for
-    /// each other.
+    /// Returns the prefixes in use on the remote, excluding the network `except`: those of other networks, of the
+    /// responding member's interfaces, and of the members' cluster addresses.
     async fn taken(&self, networks: &[Network], members: &[Member], but: &str) -> Vec<(IpNet, String)> {
         let mut taken = Vec::new();
         for network in networks.iter().filter(|network| network.name != but) {
@@ -275,15 +272,15 @@ impl<'a> Site<'a> {
                 );
             }
             let whose = match network.description.as_str() {
-                "" => format!("its network {}", network.name),
-                description => format!("its network {} ({description})", network.name),
+                "" => format!("the remote's network {}", network.name),
+                description => format!("the remote's network {} ({description})", network.name),
             };
             taken.extend(prefixes.into_iter().map(|prefix| (prefix, whose.clone())));
         }
         for member in members {
             let address = member.url.trim_start_matches("https://").parse::<SocketAddr>();
             taken.extend(
-                address.map(|address| (address.ip().into(), format!("its member {}", member.server_name))),
+                address.map(|address| (address.ip().into(), format!("the address of member {}", member.server_name))),
             );
         }
         taken
@@ -295,7 +292,7 @@ impl<'a> Site<'a> {
             let name = objects::network_name(self.hosting, &bridge.name);
             let config =
                 objects::network(self.hosting, network.cluster.as_str(), bridge, !members.is_empty());
-            let what = || format!("make network {name} for {}", bridge.name);
+            let what = || format!("create network {name} for {}", bridge.name);
             let old = there.iter().find(|other| other.name == name);
             let whole = old.filter(|old| old.status == "Created");
             let has = |key: &str| whole.and_then(|old| old.config.get(key)).map_or("", |value| value.trim());
@@ -303,9 +300,10 @@ impl<'a> Site<'a> {
             let patch = networks::patch(PROJECT, &name, &config);
             match changed[..] {
                 [] => continue,
-                // Any member that is away makes it fail. The node does without the names of new ones, until the next start.
+                // This update fails if any member is offline. The node can start without the new DNS records and gets
+                // them at the next start.
                 [only] if only == "raw.dnsmasq" => {
-                    self.run(&patch, "name all nodes").await.unwrap_or_else(|e| note(chain(&e)));
+                    self.run(&patch, "update the nodes' DNS records").await.unwrap_or_else(|e| note(chain(&e)));
                     continue;
                 }
                 _ => {}
@@ -320,7 +318,7 @@ impl<'a> Site<'a> {
             if old.is_some() {
                 self.run_on_all(&networks::delete(PROJECT, &name), what()).await?;
             }
-            // Incus 7 refuses a description for a single member.
+            // Incus 7 rejects a description in a request that targets one member.
             let on_one = networks::create(PROJECT, &name, "bridge", &Config::new(), "");
             for member in members {
                 self.run_on_all(&on_one.clone().query("target", &member.server_name), what()).await?;
@@ -332,22 +330,23 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Returns its fingerprint. Members fetch it from each other.
+    /// Uploads the machine's image if the remote does not have it, and returns its fingerprint. Members copy it from
+    /// each other.
     async fn make_image(&self, spec: &MachineSpec) -> Result<String> {
         let alias = image::alias(spec, self.hosting);
         if let Some(there) = self.aliases().await?.into_iter().find(|one| one.name == alias) {
             return Ok(there.target);
         }
-        note("the image is packed and uploaded");
-        // Where the next turn finds what a killed one left.
+        note("packing and uploading the image");
+        // Use a fixed path, so that the next attempt cleans up after an interrupted one.
         let dir = self.hosting.network.join("image");
         clear(&dir)?;
-        stead_files::private_dir(&dir).at("make", &dir)?;
+        stead_files::private_dir(&dir).at("create", &dir)?;
         let uploaded = async {
             let [metadata, root] = image::pack(spec, &alias, &dir).await?;
             let fingerprint = image_fingerprint([&*metadata, &*root].into_iter()).await;
             let fingerprint = fingerprint.map_err(self.asking("read the image"))?;
-            // Until it has its alias, nothing there says whose it is.
+            // Record the fingerprint first: until the alias is set, nothing on the remote identifies the image's owner.
             let mut noted = self.noted_images()?;
             noted.insert(fingerprint.clone());
             let file = self.hosting.network.join(IMAGES);
@@ -363,20 +362,22 @@ impl<'a> Site<'a> {
         uploaded
     }
 
-    /// Those of the cluster's own images.
+    /// Lists the aliases of this cluster's images.
     async fn aliases(&self) -> Result<Vec<ImageAlias>> {
         let all = self.client.image_aliases(PROJECT).await.map_err(self.asking("list images"))?;
         Ok(all.into_iter().filter(|alias| alias.name.starts_with(&image::prefix(self.hosting))).collect())
     }
 
-    /// Fingerprints of all images that were ever sent.
+    /// Returns the fingerprints of all images that this cluster has uploaded.
     fn noted_images(&self) -> Result<BTreeSet<String>> {
         let file = self.hosting.network.join(IMAGES);
         Ok(stead_files::read_json::<Plain<_>>(&file).at("read", &file)?.unwrap_or_default().0)
     }
 
-    /// The bridges of an instance's own member. Those of all members have the same addresses, and since Incus 6.0.5 not the same
-    /// hardware addresses: a node would take whichever it has heard last.
+    /// Returns static neighbour entries for the bridges on the instance's member.
+    ///
+    /// The bridges on all members share their IP addresses but, since Incus 6.0.5, have different MAC addresses.
+    /// Without static entries, a node would use whichever bridge replied last.
     async fn routers(
         &self,
         spec: &MachineSpec,
@@ -387,7 +388,7 @@ impl<'a> Site<'a> {
         for nic in &spec.nics {
             let name = objects::network_name(self.hosting, &nic.bridge);
             let state = self.client.network_state(PROJECT, &name, member).await;
-            let Ok(mac) = state.map_err(self.asking(format!("look at network {name}")))?.hwaddr.parse()
+            let Ok(mac) = state.map_err(self.asking(format!("inspect network {name}")))?.hwaddr.parse()
             else {
                 continue;
             };
@@ -402,7 +403,7 @@ impl<'a> Site<'a> {
         Ok(all)
     }
 
-    /// The member that Stead's placement chooses.
+    /// Returns the member that Stead's placement chooses for the instance.
     async fn place(&self, new: &NewInstance) -> Result<String> {
         let (memory, names) = (&self.hosting.fleet, [new.name.clone()]);
         let asked = Asked {
@@ -421,11 +422,12 @@ impl<'a> Site<'a> {
         let placement = placed.map_err(|e| self.refused(chain(&e)))?;
         placement.placed.first().map(|placed| placed.member.0.clone()).ok_or_else(|| {
             let why: Vec<&str> = placement.refused.iter().map(|refused| refused.why.as_str()).collect();
-            self.refused(format!("no member takes instance {}: {}", new.name, why.join("; ")))
+            self.refused(format!("no member can host instance {}: {}", new.name, why.join("; ")))
         })
     }
 
-    /// The node's spec has its keys: it is a file that only root reads.
+    /// Writes the node spec and boot configuration into the instance. The spec contains keys, so only root can read the
+    /// files.
     async fn give_spec(&self, spec: &MachineSpec, name: &str, routers: Vec<Neighbour>) -> Result<()> {
         let boot = stead_files::to_json(&objects::boot(spec, routers))
             .at("write", Path::new(NamespaceBoot::IN_INSTANCE))?;
@@ -440,7 +442,7 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Kills and deletes those of these instances that are the cluster's own.
+    /// Kills and deletes the named instances, skipping any that do not belong to this cluster.
     pub(super) async fn remove_instances(&self, names: &[String]) -> Result<()> {
         join_all(names.iter().map(|name| self.remove_instance(name, Duration::ZERO)))
             .await
@@ -448,7 +450,7 @@ impl<'a> Site<'a> {
             .collect()
     }
 
-    /// If it runs, it has `grace` to shut down.
+    /// Deletes an instance. A running instance gets `grace` to shut down before it is killed.
     async fn remove_instance(&self, name: &str, grace: Duration) -> Result<()> {
         let mut tries = 0;
         loop {
@@ -459,7 +461,7 @@ impl<'a> Site<'a> {
             let member = self.client.member(&there.location).await;
             if member.is_ok_and(|member| member.value.status == "Offline") {
                 return Err(self.refused(format!(
-                    "instance {name} is on member {}, which is offline: start that member, or remove it from its cluster",
+                    "instance {name} is on offline member {}: start the member or remove it from its cluster",
                     there.location
                 )));
             }
@@ -469,7 +471,7 @@ impl<'a> Site<'a> {
                 } else {
                     (StateAction::Kill, PATIENCE)
                 };
-                // What counts is whether it can be deleted.
+                // Ignore the result; the deletion below reports any failure.
                 let _ = self.client.set_instance_state(PROJECT, name, how, limit).await;
             }
             tries += 1;
@@ -481,7 +483,7 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Deletes the volumes of the nodes that are `meant`.
+    /// Deletes the volumes of the nodes for which `selected` returns true.
     pub(super) async fn remove_volumes(&self, meant: impl Fn(&str) -> bool) -> Result<()> {
         let pools = self.client.storage_pools().await.map_err(self.asking("list pools"))?;
         for pool in pools.iter().filter(|pool| pool.status == "Created") {
@@ -497,21 +499,21 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Removes all that the cluster has there, also of machines that this host has forgotten.
+    /// Deletes everything the cluster has on the remote, including objects of machines that this host no longer tracks.
     pub(super) async fn remove_all(&self, machines: &[&MachineSpec]) -> Result<()> {
         let instances = self.client.instances().await.map_err(self.asking("list instances"))?;
         let own =
             instances.into_iter().filter(|one| one.project == PROJECT && self.owns(&one.config, &one.name));
         self.remove_instances(&own.map(|one| one.name).collect::<Vec<_>>()).await?;
         self.remove_volumes(|_| true).await?;
-        // One that was never finished has no mark yet.
+        // A partly created network has no owner label yet, so also match by name.
         let nics = machines.iter().flat_map(|machine| &machine.nics);
         let names: Vec<String> = nics.map(|nic| objects::network_name(self.hosting, &nic.bridge)).collect();
         for Network { name, config, used_by, .. } in self.networks().await? {
             if config.get(OWNER) == Some(&self.hosting.owner) || names.contains(&name) {
                 if !used_by.is_empty() {
                     return Err(self.refused(format!(
-                        "network {name} is used by {}: delete that, or take its interface away, and try again",
+                        "network {name} is still used by {}: delete the instance or detach its NIC, then try again",
                         used_by.join(", ").replace("/1.0/", "")
                     )));
                 }
@@ -529,12 +531,14 @@ impl<'a> Site<'a> {
     }
 }
 
-/// Whether a volume is on one member only.
+/// Returns whether a volume is local to one member.
 fn is_bound(volume: &Volume) -> bool {
     !volume.location.is_empty() && volume.location != "none"
 }
 
-/// The name of a disk's volume, which is noted where other backends have the disk: a node whose disks are put aside gets new ones.
+/// Returns the name of a disk's volume, generating one on first use.
+///
+/// The name is stored where other backends keep the disk file, so a node whose disks are moved aside gets new volumes.
 fn volume_name(instance: &str, disk: &MachineDisk) -> Result<String> {
     let path = disk.path.with_extension("volume");
     if let Some(Plain(name)) = stead_files::read_json(&path).at("read", &path)? {

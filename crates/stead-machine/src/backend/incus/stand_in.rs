@@ -1,6 +1,8 @@
-//! What has a remote machine's addresses in its cluster's network on this host: a network namespace in which one socket takes every TCP
-//! connection, whatever its port. Each is carried to the node by a command in its instance, so nothing but the remote's API has to be
-//! within reach.
+//! A local TCP proxy that represents a remote machine in its cluster's network on this host.
+//!
+//! The proxy is a network namespace that holds the machine's addresses and redirects connections to any port to a
+//! single socket. Each connection is tunnelled to the node through a command run in its instance, so this host only
+//! needs to reach the remote's API.
 
 use super::objects::PROJECT;
 use crate::{
@@ -27,12 +29,12 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// The port to which all connections are led.
+/// The port to which all connections are redirected.
 const PORT: u16 = 1;
-/// The most that is sent in one message.
+/// The maximum size of one tunnel message, in bytes.
 const CHUNK: usize = 64 << 10;
 
-/// It ends, with its links, when this is dropped.
+/// The proxy's network namespace. Dropping it removes the namespace and its links.
 pub(super) struct StandIn(OwnedFd);
 
 impl StandIn {
@@ -67,13 +69,14 @@ impl StandIn {
         Ok(Self(own))
     }
 
-    /// Takes connections for as long as the answer lives. Without, they are refused, as by a node that is off.
+    /// Accepts connections until the returned listener is dropped. Without a listener they are refused, as if the node
+    /// were off.
     pub(super) fn listen(&self) -> io::Result<TcpListener> {
         TcpListener::from_std(netns::inside(self.0.as_fd(), || relay::open(PORT, false))?)
     }
 }
 
-/// Those of the machine's addresses on a bridge that this host can speak to.
+/// Returns the machine's addresses on a bridge that are reachable from this host.
 fn addresses(spec: &MachineSpec, network: &HostNetworkSpec, bridge: &str) -> Vec<IpNet> {
     let Some(bridge) = network.bridges.iter().find(|one| one.name == bridge) else { return Vec::new() };
     let own = bridge.hosts.iter().filter(|host| host.name == spec.name).flat_map(|host| &host.addresses);
@@ -84,7 +87,7 @@ fn addresses(spec: &MachineSpec, network: &HostNetworkSpec, bridge: &str) -> Vec
     .collect()
 }
 
-/// Where a connection was meant to go.
+/// Returns the original destination of a redirected connection.
 pub(super) fn destination(here: &TcpStream) -> io::Result<SocketAddr> {
     let address = here.local_addr()?.ip().to_canonical();
     let port = match address.is_ipv4() {
@@ -94,7 +97,7 @@ pub(super) fn destination(here: &TcpStream) -> io::Result<SocketAddr> {
     Ok(SocketAddr::new(address, port))
 }
 
-/// Carries a connection there.
+/// Tunnels a connection to the address `to` inside the instance.
 pub(super) async fn carry(
     client: Client,
     instance: String,
@@ -103,7 +106,7 @@ pub(super) async fn carry(
 ) -> io::Result<()> {
     here.set_nodelay(true)?;
     let command = Command::new([NODE_PROGRAM, "connect", &to.to_string()]);
-    // The server kills the command when its control is dropped.
+    // The server kills the command when its control channel is dropped.
     let Exec { mut stdin, mut stdout, stderr: _stderr, control: _control, .. } =
         client.exec(PROJECT, &instance, &command).await.map_err(io::Error::other)?;
     let (mut from, mut to) = here.split();
@@ -113,7 +116,7 @@ pub(super) async fn carry(
             stdin.write(piece[..n].to_vec().into()).await.map_err(io::Error::other)?;
         }
         stdin.close().await.map_err(io::Error::other)?;
-        // The answer may still be under way.
+        // Keep the connection open for the rest of the response.
         std::future::pending().await
     };
     let received = async {

@@ -1,6 +1,7 @@
-//! An instance while it runs: whether it still does, what its console says, and the connections to it.
+//! Monitors a running instance: polls its status, copies its console log and proxies connections to it.
 //!
-//! A member that is away, or evacuated, does not end the machine: the engine starts the instance again when the member is back.
+//! The machine does not count as exited while its member is offline or evacuated, because the engine restarts the
+//! instance when the member returns.
 
 use super::{
     objects::PROJECT,
@@ -28,17 +29,17 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Pauses between two looks: while something changes, and at last.
+/// The shortest and longest polling interval. Polling backs off while the status stays the same.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
-/// After this, another member is asked.
+/// After this long without a response, the watcher reconnects, possibly to another member.
 const SILENCE: Duration = Duration::from_secs(15);
-/// An instance that is stopped for so long has not merely rebooted, and its member has had time to start it.
+/// An instance that stays stopped this long is not rebooting or waiting for its member to start it.
 const STOPPED_FOR_GOOD: Duration = Duration::from_secs(60);
-/// The engine keeps less of a console.
+/// The console log size limit, which exceeds what the engine keeps.
 const CONSOLE_BYTES: u64 = 1 << 20;
-/// Connections at one time. Each is a process in the instance, and four connections to the remote.
+/// The limit on concurrent connections. Each one uses a process in the instance and four connections to the remote.
 const CONNECTIONS: usize = 128;
-/// So many more may go to the agent.
+/// Additional connections reserved for the agent's port.
 const FOR_AGENT: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +49,7 @@ enum Wish {
     Kill,
 }
 
-/// The guest.
+/// A running instance, as seen by the supervisor.
 pub(super) struct Watched {
     wish: watch::Sender<Wish>,
     absence: watch::Receiver<Option<Absence>>,
@@ -74,7 +75,7 @@ pub(super) fn start(hosting: Hosting, name: String, stand_in: StandIn, console: 
         tokio::select! {
             exit = watcher.watch() => exit,
             why = serve(&stand_in, &name, ways) => Exit::Crashed(why),
-            // The cleanup does it.
+            // The backend's cleanup kills the instance.
             _ = killed.wait_for(|wish| *wish == Wish::Kill) => Exit::PowerOff,
         }
     });
@@ -82,7 +83,7 @@ pub(super) fn start(hosting: Hosting, name: String, stand_in: StandIn, console: 
 }
 
 impl Guest for Watched {
-    /// There is no other process on this host.
+    /// Returns the supervisor's own PID, because the machine has no process on this host.
     fn pid(&self) -> i32 {
         rustix::process::getpid().as_raw_nonzero().get()
     }
@@ -104,7 +105,7 @@ impl Guest for Watched {
     }
 }
 
-/// Carries connections while there is a way to the instance. Returns why it cannot.
+/// Proxies connections while the instance is reachable. Returns only on failure, with the reason.
 async fn serve(stand_in: &StandIn, name: &str, mut ways: watch::Receiver<Option<Client>>) -> String {
     loop {
         let way = ways.borrow_and_update().clone();
@@ -115,9 +116,9 @@ async fn serve(stand_in: &StandIn, name: &str, mut ways: watch::Receiver<Option<
             }
         };
         tokio::select! {
-            // Connections end with their way: they would hang.
+            // Drop the connections when the client changes, because they would hang.
             _ = ways.changed() => {}
-            Err(e) = carried => return format!("cannot take connections for it: {e}"),
+            Err(e) = carried => return format!("cannot accept connections for the instance: {e}"),
         }
     }
 }
@@ -142,13 +143,13 @@ struct Watcher<'a> {
     hosting: &'a Hosting,
     name: &'a str,
     wishes: watch::Receiver<Wish>,
-    /// The client by which the instance was last seen to run.
+    /// The client through which the instance was last seen running.
     way: watch::Sender<Option<Client>>,
     absent: watch::Sender<Option<Absence>>,
     console: PipeWriter,
-    /// Its console, as last seen.
+    /// The console log as of the last poll.
     said: Vec<u8>,
-    /// Where it was last seen, in a cluster.
+    /// The cluster member that last hosted the instance.
     member: Option<String>,
 }
 
@@ -157,7 +158,7 @@ enum Seen {
     Running,
     Stopped,
     Deleted,
-    /// It may run again by itself.
+    /// The instance is unreachable but may come back without intervention.
     Away(String),
 }
 
@@ -167,7 +168,7 @@ impl Watcher<'_> {
         let (mut last, mut since, mut pause) = (Seen::Running, Instant::now(), PAUSES.0);
         loop {
             let seen = timeout(SILENCE, self.look(&mut client)).await;
-            let seen = seen.unwrap_or_else(|_| Err("the remote does not answer".to_owned()));
+            let seen = seen.unwrap_or_else(|_| Err("the remote is not responding".to_owned()));
             let seen = seen.unwrap_or_else(|why| {
                 client = None;
                 Seen::Away(why)
@@ -179,7 +180,7 @@ impl Watcher<'_> {
             if seen != last {
                 let instance = format!("instance {} of remote {}", self.name, self.hosting.remote);
                 let why = match &seen {
-                    Seen::Away(why) => format!("{instance} is out of reach: {why}"),
+                    Seen::Away(why) => format!("{instance} is unreachable: {why}"),
                     other => format!("{instance} is {}", format!("{other:?}").to_lowercase()),
                 };
                 note(&why);
@@ -189,12 +190,12 @@ impl Watcher<'_> {
             }
             let ends = *self.wishes.borrow_and_update() == Wish::End;
             match (seen, way) {
-                (Seen::Deleted, _) => return Exit::Crashed("its instance was deleted".to_owned()),
+                (Seen::Deleted, _) => return Exit::Crashed("the instance was deleted".to_owned()),
                 (Seen::Stopped, _) if ends || since.elapsed() > STOPPED_FOR_GOOD => return Exit::PowerOff,
                 (_, Some(client)) if ends && !asked => {
                     asked = true;
                     let name = self.name.to_owned();
-                    // The supervisor has its own limit.
+                    // The supervisor enforces its own, shorter timeout.
                     let limit = STOPPED_FOR_GOOD * 5;
                     tokio::spawn(async move {
                         client.set_instance_state(PROJECT, &name, StateAction::Stop, limit).await
@@ -216,7 +217,7 @@ impl Watcher<'_> {
         let instance = match client.instance(PROJECT, self.name).await {
             Ok(found) => found.value,
             Err(e) if e.is_not_found() => return Ok(Seen::Deleted),
-            // The engine's words for a member that is away do not name it.
+            // The engine's error does not name an offline member, so check the member directly.
             Err(e) => {
                 return away(client, self.member.as_deref()).await.ok().flatten().ok_or_else(|| failed(e));
             }
@@ -236,7 +237,7 @@ impl Watcher<'_> {
             instance.config.get("volatile.last_state.power").is_some_and(|power| power == "RUNNING");
         Ok(match instance.status.as_str() {
             "Stopped" if resumes && *self.wishes.borrow() == Wish::Run => {
-                Seen::Away("its member has yet to start it again".to_owned())
+                Seen::Away("waiting for its member to restart it".to_owned())
             }
             "Stopped" => Seen::Stopped,
             other => Seen::Away(format!("its status on {} is {other}", instance.location)),
@@ -244,14 +245,15 @@ impl Watcher<'_> {
     }
 }
 
-/// What becomes of the instances of a member that is offline or evacuated.
+/// Returns [`InstanceState::Unreachable`] if the member is offline or evacuated.
 async fn away(client: &Client, member: Option<&str>) -> Result<Option<Seen>, Error> {
     let Some(member) = member else { return Ok(None) };
     let status = client.member(member).await?.value.status.to_lowercase();
     Ok((status != "online").then(|| Seen::Away(format!("member {member} is {status}"))))
 }
 
-/// What a console has said since it was last seen. It forgets its beginning, and everything at a reboot.
+/// Returns the console output added since the last poll. The engine's log drops its oldest bytes and is cleared on
+/// reboot.
 fn news<'a>(before: &[u8], now: &'a [u8]) -> &'a [u8] {
     if let Some(rest) = now.strip_prefix(before) {
         return rest;
@@ -268,7 +270,7 @@ mod tests {
     fn a_console_is_not_repeated() {
         assert_eq!(news(b"", b"one"), b"one");
         assert_eq!(news(b"one", b"one two"), b" two");
-        assert_eq!(news(b"one two", b"anew"), b"anew");
+        assert_eq!(news(b"one two", b"fresh"), b"fresh");
         let long: Vec<u8> = (0..300).flat_map(|n: u32| n.to_string().into_bytes()).collect();
         assert_eq!(news(&long[..600], &long[100..]), &long[600..]);
     }

@@ -1,7 +1,8 @@
-//! A namespace machine that stands alone. What a cluster would share out, it has for itself: cgroups, layers, and a network by passt.
+//! Runs a standalone machine on the namespace backend. The machine has its own cgroups, layer mounts and passt network,
+//! which cluster nodes would share.
 //!
-//! Its interfaces are taps in its own network namespace; their frames are carried by its supervisor. So it plugs into what a virtual
-//! machine plugs into.
+//! Its NICs are taps inside its network namespace, and the supervisor forwards their frames. It can therefore connect
+//! to the same networks as a VM.
 
 use super::{BOOT_FILE, Init, init};
 use crate::{
@@ -46,17 +47,17 @@ use stead_model::{
 };
 use stead_os::{LoopDevice, PathContext, loops::Options};
 
-/// Why there can be no such machine.
+/// Returns the error for a setting that this backend does not support.
 pub(super) fn refused(vm: &Vm, why: &str) -> MachineError {
     MachineError::Spec { name: vm.name.clone(), backend: Backend::Namespace, why: why.to_owned() }
 }
 
-/// Refuses what only a machine with a kernel of its own can have.
+/// Rejects settings that require a VM. Returns the node spec directory and the path of `stead-node`.
 fn check(vm: &Vm) -> Result<(&Path, &Path), MachineError> {
     let refuse = |why: &str| Err(refused(vm, why));
     let extras = &vm.extras;
     let (Some(node), Some(stead_node)) = (&vm.node, &vm.stead_node) else {
-        return refuse("it runs images and container images only: a kernel needs `--backend qemu`");
+        return refuse("this backend runs only images and container images; booting a kernel needs `--backend qemu`");
     };
     for (key, is_there) in [
         ("rng", extras.rng.is_some()),
@@ -68,35 +69,35 @@ fn check(vm: &Vm) -> Result<(&Path, &Path), MachineError> {
         ("jail", extras.jail.is_some()),
     ] {
         if is_there {
-            return refuse(&format!("`{key}` is for machines with a kernel of their own (`--backend qemu`)"));
+            return refuse(&format!("`{key}` requires a VM (`--backend qemu`)"));
         }
     }
     for drive in &vm.drives {
         if drive.format != DriveFormat::Raw {
-            return refuse(&format!("it reads no qcow2: {}", drive.path.display()));
+            return refuse(&format!("qcow2 disks are not supported: {}", drive.path.display()));
         }
         if !drive.limits.is_none() || drive.is_async {
             return refuse(&format!(
-                "it cannot limit disk {}, nor work for it in the background",
+                "rate limits and async I/O are not supported for disk {}",
                 drive.path.display()
             ));
         }
     }
     for nic in &vm.nics {
         if !nic.rx.is_none() || !nic.tx.is_none() || nic.mtu.is_some() {
-            return refuse("it cannot limit an interface, nor set its MTU");
+            return refuse("rate limits and a custom MTU are not supported for interfaces");
         }
         if let Link::Tap(tap) = &nic.link {
-            return refuse(&format!("it cannot use tap {tap}; `user` and `switch:SOCKET` are possible"));
+            return refuse(&format!("host taps such as {tap} are not supported; use `user` or `switch:SOCKET`"));
         }
     }
     Ok((&node.dir, stead_node))
 }
 
-/// What runs it, for people: PID 1 and its network.
+/// Returns the commands that would run the machine: passt and PID 1.
 pub(super) fn script(vm: &Vm) -> Result<Script, MachineError> {
     let (_, stead_node) = check(vm)?;
-    // The first three are its standard streams.
+    // Descriptors 0 to 2 are the standard streams.
     let mut descriptors = 3..;
     let mut commands: Vec<Vec<String>> = vm
         .nics
@@ -115,7 +116,7 @@ fn layers_dir(vm: &Vm) -> PathBuf {
     vm.dir.join("layers")
 }
 
-/// Removes its cgroups and mounts.
+/// Removes the machine's cgroups and mounts.
 pub(super) fn cleanup(vm: &Vm) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     match Cgroups::of_alone(&vm.name, &vm.dir) {
@@ -126,12 +127,12 @@ pub(super) fn cleanup(vm: &Vm) -> Result<(), TeardownError> {
     failures.into_result()
 }
 
-/// Everything around PID 1 that lasts over its reboots.
+/// The resources that persist across the machine's reboots.
 pub(super) struct Machine {
     vm: Vm,
     cgroups: Cgroups,
     _disks: Vec<LoopDevice>,
-    /// Made last: they are gone once this process closes any other descriptor of such a file.
+    /// Taken last, because closing any other descriptor of a locked file in this process releases its lock.
     _locks: Vec<File>,
 }
 
@@ -203,7 +204,7 @@ fn new_netns() -> io::Result<OwnedFd> {
     })
 }
 
-/// What a machine's interfaces are plugged into, and the ports that lead to it. Gone with this value.
+/// The machine's network connections and published ports, all released on drop.
 #[derive(Default)]
 struct Network {
     _wires: Vec<Wire>,
@@ -232,7 +233,7 @@ impl Network {
                     made.open(vm, ports, netns).await?;
                     continue;
                 }
-                Link::Tap(_) | Link::Bridge { .. } => return Err(refused(vm, "it has no taps of the host")),
+                Link::Tap(_) | Link::Bridge { .. } => return Err(refused(vm, "host taps are not supported")),
             };
             let tap =
                 netns::inside(netns.as_fd(), || sys::open_plain_tap(&format!("eth{at}"))).map_err(failed)?;
@@ -243,7 +244,7 @@ impl Network {
         Ok(made)
     }
 
-    /// Opens ports of the host that lead to the machine's loopback.
+    /// Forwards host ports to the machine's loopback interface.
     async fn open(&mut self, vm: &Vm, ports: &[PublishWord], netns: &OwnedFd) -> Result<(), MachineError> {
         let failed = MachineError::start(&vm.name);
         uplink::are_free(ports).await?;
@@ -264,7 +265,7 @@ impl Network {
     }
 }
 
-/// PID 1, and the network that it has.
+/// A running machine: its PID 1 and its network.
 struct Running {
     init: Init,
     _network: Network,

@@ -1,11 +1,12 @@
-//! The `namespace` backend: a machine on this host's kernel, in pid, mount, uts, ipc, network and cgroup namespaces.
+//! The `namespace` backend, which runs a machine on the host's kernel in its own PID, mount, UTS, IPC, network and
+//! cgroup namespaces.
 //!
-//! Owns everything around the node's PID 1: cgroups, loop devices, veths, console, and its end. Does not own what PID 1
-//! does inside (`stead-node namespace FILE`).
+//! This module manages the machine's cgroups, loop devices, veths and console, and starts and stops its PID 1. What PID
+//! 1 does is up to `stead-node namespace FILE`.
 //!
-//! One thread per boot starts the machine and stays until it ends, for two reasons: the kernel ties a child's
-//! parent-death signal to the thread that forked it, and a thread can be given the new network and pid namespaces
-//! before there is a child, so that the interfaces are in place before PID 1 runs its first instruction.
+//! Each boot has a dedicated thread that lives until the machine exits, for two reasons. The kernel ties a child's
+//! parent-death signal to the thread that forked it. A thread can also enter the new network and PID namespaces before
+//! forking, so the interfaces exist before PID 1 starts.
 
 mod alone;
 
@@ -48,19 +49,18 @@ use std::{
 use stead_model::{Bytes, node::NamespaceBoot};
 use stead_os::{LoopDevice, PathContext, cgroup::Entrance};
 
-/// A node takes half a second to run, and a control plane of Kubernetes ten. On a host that has far too much to do that was two
-/// minutes; the node gives up by itself after five, and knows why.
+/// A node normally starts in half a second and a Kubernetes control plane in ten seconds, but a heavily overloaded host
+/// has needed two minutes. The node itself gives up after five minutes and reports the cause, so wait longer than that.
 const PATIENCE: Patience = Patience { agent: Duration::from_secs(15), running: Duration::from_secs(360) };
 
-/// The signal that a pid namespace's init dies of after `reboot(2)` in it (reboot(2), pid_namespaces(7)).
+/// The signal that terminates a PID namespace's init when it calls `reboot(2)` to restart (see pid_namespaces(7)).
 const REBOOTED: i32 = 1;
-/// The same for power off and halt.
+/// The corresponding signal for power-off and halt.
 const POWERED_OFF: i32 = 2;
 
-/// What a node boots with, in its machine's directory.
+/// The node's boot configuration file, in the machine's directory.
 const BOOT_FILE: &str = "boot.json";
 
-/// The backend.
 pub(super) struct Namespace;
 
 impl Driver for Namespace {
@@ -79,14 +79,14 @@ impl Driver for Namespace {
     fn obstacles(&self, host: &HostFacts) -> Vec<String> {
         let mut found = Vec::new();
         if !host.root {
-            found.push("stead does not run as root".to_owned());
+            found.push("stead is not running as root".to_owned());
         }
         let namespaces = NAMESPACES.iter().filter(|n| !host.namespaces.contains(**n));
-        found.extend(namespaces.map(|n| format!("the kernel has no {n} namespaces")));
+        found.extend(namespaces.map(|n| format!("the kernel does not support {n} namespaces")));
         let filesystems = ["squashfs", "overlay"].iter().filter(|f| !host.filesystems.contains(**f));
-        found.extend(filesystems.map(|f| format!("the kernel has no {f}")));
+        found.extend(filesystems.map(|f| format!("the kernel does not support {f}")));
         if host.loop_control != Device::Opens {
-            found.push("/dev/loop-control does not open".to_owned());
+            found.push("cannot open /dev/loop-control".to_owned());
         }
         if !host.cgroups.v1 && !host.cgroups.v2 {
             found.push("no cgroups are mounted".to_owned());
@@ -116,7 +116,7 @@ impl Driver for Namespace {
 
     fn prepare_alone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
         match console {
-            Some(_) => Err(alone::refused(vm, "it has no serial console")),
+            Some(_) => Err(alone::refused(vm, "this backend has no serial console")),
             None => Ok(Box::new(alone::Machine::prepare(vm)?)),
         }
     }
@@ -137,7 +137,7 @@ impl Driver for Namespace {
         &[BOOT_FILE]
     }
 
-    /// Their cgroups with all that is in them, and their links.
+    /// Removes the machines' cgroups, killing their processes, and deletes their veths.
     fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
         failures.absorb(cgroup::remove(machines));
@@ -150,7 +150,7 @@ impl Driver for Namespace {
     }
 }
 
-/// Everything around PID 1.
+/// The resources that persist across the machine's reboots.
 struct Machine {
     spec: Arc<MachineSpec>,
     cgroups: Cgroups,
@@ -161,7 +161,7 @@ struct Machine {
 impl Prepared for Machine {
     fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>> {
         Box::pin(async {
-            // Processes and groups of the boot before would stay for ever.
+            // Remove the processes and child cgroups left by the previous boot.
             self.cgroups.empty().map_err(MachineError::Teardown)?;
             let cgroups = self.cgroups.entrance()?;
             let console = console::writer(self.spec.name.as_str(), &self.spec.dir)?;
@@ -195,18 +195,18 @@ impl Guest for Init {
     }
     fn kill(&self) {
         self.process.signal(Signal::KILL);
-        // It ends when all its processes have, also the frozen ones.
+        // The machine exits only after all its processes have, and frozen processes cannot exit.
         self.cgroups.thaw();
     }
 }
 
-/// The file `stead-node` is started with.
+/// Returns the boot configuration for `stead-node`.
 fn boot(spec: &MachineSpec, layers: Vec<PathBuf>, disks: BTreeMap<String, PathBuf>) -> NamespaceBoot {
     NamespaceBoot {
         layers,
         spec_dir: spec.spec_dir.clone(),
         disks,
-        // Without it the node would reckon with half of the host's memory.
+        // Without a limit, the node would size its root filesystem at half of the host's memory.
         root_limit: spec.memory.map(|m| Bytes(m.0 / 2)),
         neighbours: Vec::new(),
     }
@@ -237,7 +237,7 @@ fn start(
     init(spec.name.as_str(), &spec.stead_node, boot_file, cgroups, console)
 }
 
-/// Starts PID 1 on a thread that is in the machine's network namespace already.
+/// Starts PID 1. The calling thread must already be in the machine's network namespace.
 fn init(
     name: &str,
     stead_node: &Path,
@@ -246,7 +246,7 @@ fn init(
     console: PipeWriter,
 ) -> Result<Child, MachineError> {
     let failed = MachineError::start(name);
-    // From here on this thread can start no thread, only the one child.
+    // After this, the thread cannot spawn threads and can fork only one child.
     sys::unshare_thread(UnshareFlags::NEWPID).map_err(failed)?;
     let mut command = Command::new(stead_node);
     command
@@ -272,12 +272,12 @@ fn init(
     command.spawn().map_err(|source| MachineError::Exec { exe: stead_node.to_owned(), source })
 }
 
-/// How a machine ended, by how its init did.
+/// Maps the exit status of PID 1 to the machine's exit reason.
 fn exit_of(status: ExitStatus) -> Exit {
     match status.signal() {
         Some(REBOOTED) => Exit::Reboot,
         Some(POWERED_OFF) => Exit::PowerOff,
-        _ => Exit::Crashed(format!("init ended: {status}")),
+        _ => Exit::Crashed(format!("init exited: {status}")),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Devices as QEMU takes them, on its command line and while a machine runs: JSON.
+//! Describes drives and NICs in the JSON form that QEMU accepts both on its command line and over QMP.
 
 use super::places::put;
 use crate::vm::{Drive, Nic};
@@ -6,19 +6,18 @@ use serde_json::{Map, Value, json};
 use std::ffi::OsString;
 use stead_model::{MacAddress, machine::MachineType, rates::Limits};
 
-/// A drive, and what is made before it.
+/// A drive's device and the QEMU objects that must be created before it.
 #[derive(Debug, PartialEq)]
 pub(super) struct Parts {
-    /// Objects.
     pub objects: Vec<Value>,
-    /// Block nodes; each uses the one before it.
+    /// The block nodes. Each one is layered on the previous one.
     pub nodes: Vec<Value>,
-    /// The device, which uses the last node.
+    /// The device, which uses the last block node.
     pub device: Value,
 }
 
 impl Parts {
-    /// The same as arguments.
+    /// Converts the parts to command-line arguments.
     pub(super) fn words(self) -> Vec<OsString> {
         let objects = self.objects.into_iter().map(|object| ("-object", object));
         let nodes = self.nodes.into_iter().map(|node| ("-blockdev", node));
@@ -27,32 +26,32 @@ impl Parts {
     }
 }
 
-/// The name of a drive's device.
 pub(super) fn drive_id(drive: &Drive) -> String {
     format!("drive-{}", drive.serial)
 }
 
-/// The name of the object that limits a drive.
+/// Returns the ID of the drive's throttle group.
 pub(super) fn group_id(drive: &Drive) -> String {
     format!("rate-{}", drive.serial)
 }
 
-/// The node with a drive's content, and the one that holds it back if it was made with limits.
+/// Returns the IDs of the drive's file, format and throttle nodes. The throttle node exists only if the drive was
+/// created with limits.
 pub(super) fn node_ids(drive: &Drive) -> [String; 3] {
     ["file", "disk", "limit"].map(|kind| format!("{kind}-{}", drive.serial))
 }
 
-/// The name of an interface's device, and of its host's end.
+/// Returns the IDs of a NIC's device and its netdev.
 pub(super) fn nic_ids(mac: MacAddress) -> [String; 2] {
     let digits = mac.to_string().replace(':', "");
     [format!("nic-{digits}"), format!("net-{digits}")]
 }
 
-/// A file as a virtio disk with a serial.
+/// Describes a drive as a virtio-blk disk with a serial number.
 pub(super) fn drive(drive: &Drive, machine: MachineType) -> Parts {
     let Drive { serial, path, is_device, read_only, format, .. } = drive;
     let [file_id, disk_id, limit_id] = node_ids(drive);
-    // Trimmed blocks go back to the host.
+    // Return trimmed blocks to the host.
     let discard = if *read_only { "ignore" } else { "unmap" };
     let mut file = json!({
         "driver": if *is_device { "host_device" } else { "file" },
@@ -89,7 +88,7 @@ pub(super) fn drive(drive: &Drive, machine: MachineType) -> Parts {
     let mut device =
         json!({ "driver": "virtio-blk-pci", "id": drive_id(drive), "drive": top, "serial": serial });
     if !read_only {
-        // Flushes of the guest reach the disk; between them the host may keep its writes in memory.
+        // The host may cache writes, but guest flushes reach the disk.
         device["write-cache"] = "on".into();
     }
     put(&mut device, drive.slot, machine);
@@ -97,7 +96,7 @@ pub(super) fn drive(drive: &Drive, machine: MachineType) -> Parts {
     parts
 }
 
-/// Limits as a throttle group has them; 0 is none.
+/// Converts limits to throttle group properties, where 0 means unlimited.
 pub(super) fn limits(limits: Limits) -> Map<String, Value> {
     let rates = [("bps-total", limits.bytes), ("iops-total", limits.ops)];
     rates
@@ -106,10 +105,10 @@ pub(super) fn limits(limits: Limits) -> Map<String, Value> {
         .collect()
 }
 
-/// The guest's end of an interface.
+/// Describes the guest side of a NIC.
 pub(super) fn nic(nic: &Nic, machine: MachineType) -> Value {
     let [id, netdev] = nic_ids(nic.mac);
-    // No ROM: nothing boots from it.
+    // Skip the option ROM, because machines never boot from the network.
     let mut device = json!({
         "driver": "virtio-net-pci", "id": id, "netdev": netdev, "mac": nic.mac.to_string(), "romfile": "",
     });

@@ -1,14 +1,14 @@
-//! What not every machine has, as QEMU's arguments, or the reason why QEMU cannot give it.
+//! Converts a machine's optional features to QEMU arguments, and rejects those that QEMU does not support.
 
 use crate::{MachineError, vm::Vm};
 use std::ffi::OsString;
 use stead_model::{cluster::Backend, machine::RngWord, rates::Rate};
 use stead_os::qmp::Balloon;
 
-/// Where the guest finds its metadata: `/sys/firmware/qemu_fw_cfg/by_name/opt/stead/metadata/raw`.
+/// The fw_cfg name of the metadata. The guest reads it from `/sys/firmware/qemu_fw_cfg/by_name/opt/stead/metadata/raw`.
 const METADATA: &str = "opt/stead/metadata";
 
-/// Refuses what QEMU cannot give.
+/// Rejects settings that QEMU does not support.
 pub(super) fn check(vm: &Vm) -> Result<(), MachineError> {
     let extras = &vm.extras;
     let refuse = |why: &str| {
@@ -16,26 +16,26 @@ pub(super) fn check(vm: &Vm) -> Result<(), MachineError> {
     };
     let bursts = |rate: Option<Rate>| rate.is_some_and(|rate| rate.burst > 0);
     if extras.vsock.is_some() {
-        return refuse("`vsock` is Firecracker's (`--backend firecracker`)");
+        return refuse("`vsock` requires Firecracker (`--backend firecracker`)");
     }
     if extras.console_rate.is_some() {
-        return refuse("`console_rate` is Firecracker's (`--backend firecracker`)");
+        return refuse("`console_rate` requires Firecracker (`--backend firecracker`)");
     }
     if extras.jail.is_some() {
-        return refuse("`jail` is Firecracker's (`--backend firecracker`); QEMU has its sandbox");
+        return refuse("`jail` requires Firecracker (`--backend firecracker`); QEMU always runs in its own sandbox");
     }
     if vm.nics.iter().any(|nic| !nic.rx.is_none() || !nic.tx.is_none()) {
-        return refuse("it cannot limit an interface (`rx`, `tx`); Firecracker can");
+        return refuse("interface rate limits (`rx`, `tx`) require Firecracker (`--backend firecracker`)");
     }
     if vm.drives.iter().any(|drive| bursts(drive.limits.bytes) || bursts(drive.limits.ops)) {
         return refuse(
-            "it has no bursts beforehand: leave out what follows the `+` in the limits of its disks",
+            "QEMU does not support initial bursts: remove the `+` and the value after it from the disk limits",
         );
     }
     Ok(())
 }
 
-/// Its devices and data.
+/// Returns the arguments for the machine's optional devices and metadata.
 pub(super) fn words(vm: &Vm) -> Vec<OsString> {
     let mut words: Vec<String> = Vec::new();
     let mut pair = |option: &str, value: String| words.extend([option.to_owned(), value]);
@@ -56,13 +56,13 @@ pub(super) fn words(vm: &Vm) -> Vec<OsString> {
         pair("-device", "VGA".to_owned());
     }
     if let Some(path) = &vm.extras.metadata {
-        // By its file: what is in arguments, every user of the host can read.
+        // Pass the metadata as a file, because any user on the host can read a process's arguments.
         pair("-fw_cfg", format!("name={METADATA},file={}", path.to_string_lossy().replace(',', ",,")));
     }
     words.into_iter().map(Into::into).collect()
 }
 
-/// The memory that a balloon leaves.
+/// Returns the balloon target: the memory that remains available to the guest.
 pub(super) fn memory_left(vm: &Vm) -> Option<Balloon> {
     vm.extras.balloon.map(|taken| Balloon { value: vm.memory.0.saturating_sub(taken.0) })
 }
@@ -104,7 +104,7 @@ mod tests {
         let refused = |vm: &Vm| check(vm).unwrap_err().to_string();
         assert!(refused(&vm(Extras { vsock: Some("/s".into()), ..Extras::default() })).contains("`vsock`"));
         let jail = Some(Owner { uid: 7, gid: 7 });
-        assert!(refused(&vm(Extras { jail, ..Extras::default() })).contains("qemu machine: `jail`"));
+        assert!(refused(&vm(Extras { jail, ..Extras::default() })).contains("qemu backend: `jail`"));
         let mut limited = vm(Extras::default());
         assert!(check(&limited).is_ok());
         limited.nics[0].tx.bytes = rate(0);

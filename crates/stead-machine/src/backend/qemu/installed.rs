@@ -1,23 +1,23 @@
-//! What the installed QEMU is and has, by its own words. Distributions leave devices out, or put them into packages of their own.
+//! Queries the installed QEMU for its version and features. Distributions omit some devices or package them separately.
 //!
-//! Asking takes four starts of QEMU, many times as long as all else before a machine's. So it is asked by the doctor, and when it has
-//! refused a machine.
+//! A probe starts QEMU four times, which takes much longer than the rest of a machine's setup. It therefore runs only
+//! in `stead doctor` and after QEMU has failed to start a machine.
 
 use super::invocation::{Invocation, PROGRAM};
 use crate::host::Probed;
 use std::{collections::BTreeSet, fmt, time::Duration};
 use stead_os::Program;
 
-/// The first version with `-netdev stream`, as in Debian 12.
+/// The first version with `-netdev stream`. Debian 12 ships it.
 const OLDEST: [u32; 2] = [7, 2];
-/// It answers in a tenth of a second; the rest is for an overloaded host.
+/// QEMU normally responds in a tenth of a second. The margin is for overloaded hosts.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The options whose first word QEMU may not know, and what people call that.
+/// The options whose value may name a feature that QEMU lacks, with the name of that kind of feature in messages.
 const KINDS: [(&str, &str); 3] =
     [("-machine", "machine type"), ("-device", "device"), ("-netdev", "network")];
 
-/// A machine type, device or kind of network.
+/// A machine type, device or network backend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Part {
     kind: &'static str,
@@ -30,7 +30,7 @@ impl fmt::Display for Part {
     }
 }
 
-/// The parts that an invocation names. Pure.
+/// Returns the features that an invocation uses.
 pub(super) fn needs(invocation: &Invocation) -> BTreeSet<Part> {
     let part = |pair: &[std::ffi::OsString]| {
         let (_, kind) = KINDS.iter().find(|(option, _)| pair[0] == *option)?;
@@ -44,7 +44,7 @@ pub(super) fn needs(invocation: &Invocation) -> BTreeSet<Part> {
     invocation.argv.windows(2).filter_map(part).collect()
 }
 
-/// The parts that nearly every machine has.
+/// Returns the features that nearly every machine uses.
 pub(super) fn usual() -> BTreeSet<Part> {
     let names: [&[&str]; 3] =
         [&["pc", "q35"], &["virtio-blk-pci", "virtio-net-pci", "virtio-rng-pci"], &["tap", "stream", "user"]];
@@ -55,7 +55,7 @@ pub(super) fn usual() -> BTreeSet<Part> {
     parts.collect()
 }
 
-/// Asks QEMU for its version and for these parts; `None` when it does not answer. Blocks.
+/// Checks QEMU's version and whether it has the features in `needs`. Returns `None` if QEMU does not respond. Blocks.
 pub(super) fn probe(needs: &BTreeSet<Part>) -> Option<Probed> {
     let ask =
         |words: &[&str]| Some(Program::new(PROGRAM.name).args(words).timeout(PATIENCE).run().ok()?.text());
@@ -66,13 +66,13 @@ pub(super) fn probe(needs: &BTreeSet<Part>) -> Option<Probed> {
     judge(&ask(&["-version"])?, &has, needs)
 }
 
-/// The parts in an answer to `help`: each begins a line, devices as `name "NAME", …`.
+/// Parses the output of `-OPTION help`. Each line starts with a feature name; devices appear as `name "NAME", …`.
 fn listed<'a>(kind: &'static str, help: &'a str) -> impl Iterator<Item = Part> + 'a {
     let names = help.lines().filter_map(|line| line.trim_start_matches("name \"").split([' ', '"']).next());
     names.map(move |name| Part { kind, name: name.to_owned() })
 }
 
-/// `said` is the answer to `-version`. Pure.
+/// Compares QEMU's version and features with the requirements. `output` is the output of `-version`.
 fn judge(said: &str, has: &BTreeSet<Part>, needs: &BTreeSet<Part>) -> Option<Probed> {
     let version = said.split_once("version ")?.1.split([' ', '\n']).next()?;
     let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();

@@ -1,6 +1,4 @@
-//! QEMU's argument vector, as a value made from the machine and what the host can do.
-//!
-//! Pure: no file is opened here and no descriptor made.
+//! Builds QEMU's command line from a machine's spec and the host's capabilities. Opens no files or descriptors.
 
 use super::{devices, extras, places};
 use crate::{
@@ -19,79 +17,77 @@ use stead_model::{
     machine::{MachineType, PublishWord},
 };
 
-/// QEMU itself.
 pub(crate) const PROGRAM: Tool = Tool { name: "qemu-system-x86_64", package: Some("qemu-system-x86") };
-/// A machine has 32 slots on its PCI bus; the chipset takes up to four, and the random number generator one.
+/// The PCI bus has 32 slots. The chipset uses up to four, and the random number generator uses one.
 const MAX_DEVICES: usize = 27;
 
-/// What the invocation depends on besides the machine.
+/// The inputs to an invocation other than the machine's spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Facts {
-    /// Whether the kernel can carry packets of taps by itself, between itself and a guest that KVM runs.
+    /// Whether vhost-net is available to move packets between taps and a KVM guest inside the kernel.
     pub vhost: bool,
-    /// What the interfaces are plugged into, one each.
+    /// The host side of each NIC, in order.
     pub plugs: Vec<Plug>,
-    /// Where the serial console goes.
     pub console: Console,
-    /// How it comes to life.
     pub start: Start,
 }
 
-/// How a machine comes to life.
+/// How a machine starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Start {
-    /// By its kernel.
+    /// Boot the kernel.
     Kernel,
-    /// By its kernel, with its memory in this file, for others to go on from.
+    /// Boot the kernel with guest memory backed by this file, to create a boot snapshot (template).
     Template(PathBuf),
-    /// From a template, with a copy of that memory.
+    /// Restore from a template, with a copy-on-write mapping of its memory file.
     Fork(PathBuf),
-    /// Where it was when it was suspended, on the version of its machine type that it had then, if that is known.
+    /// Resume a suspended machine, using its original versioned machine type if that is known.
     Resume(Option<String>),
 }
 
-/// The host's end of an interface, as QEMU takes it.
+/// The host side of a NIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Plug {
-    /// Descriptor of a tap, open in QEMU.
+    /// A tap, as a descriptor that QEMU inherits.
     Tap(i32),
-    /// A connected socket that takes frames, open in QEMU.
+    /// A connected socket that carries frames, as a descriptor that QEMU inherits.
     Connected(i32),
-    /// A socket in the machine's directory, at which QEMU waits for a switch. It waits again when that has ended.
+    /// A socket in the machine's directory on which QEMU listens for a switch. QEMU listens again after the switch
+    /// exits.
     Listens(String),
-    /// The same for a switch that takes frames from the machine's memory, and puts them there. QEMU starts once it has connected.
+    /// A listening socket for a vhost-user switch, which accesses guest memory directly. QEMU starts only after the
+    /// switch connects.
     Shares(String),
-    /// QEMU's own network, with ports of the host that lead to the machine: the same addresses as passt's.
+    /// QEMU's user-mode network with the given port forwards. It uses the same addresses as passt.
     Own(Vec<PublishWord>),
-    /// Nothing but ports of the host that lead to the machine.
+    /// Port forwarding from the host, with no other connectivity.
     Ports(Vec<PublishWord>),
 }
 
-/// The other end of the serial console.
+/// The host side of the serial console.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Console {
-    /// [`CONSOLE_SOCKET`], for whoever connects; all of it is also written to this descriptor, open in QEMU.
+    /// Listen on [`CONSOLE_SOCKET`] and also log all output to this inherited descriptor.
     Listens(i32),
-    /// This connected socket, open in QEMU.
+    /// Use this connected socket, which QEMU inherits.
     Connected(i32),
 }
 
-/// The program, its arguments, and where it runs.
+/// A QEMU command line and its working directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Invocation {
     pub program: Tool,
     pub argv: Vec<OsString>,
-    /// Its working directory. Sockets are named relative to it, as their paths must be short.
+    /// Socket paths are relative to this directory to keep them short.
     pub cwd: PathBuf,
 }
 
-/// The supervisor's socket for QMP, in the machine's directory. QEMU serves one client on each.
+/// The supervisor's QMP socket, in the machine's directory. QEMU serves one client per socket.
 pub(crate) const QMP_SOCKET: &str = "qmp.sock";
-/// The same for everybody else.
+/// The QMP socket for all other clients.
 pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 pub(crate) use crate::console::SOCKET as CONSOLE_SOCKET;
 
-/// Makes the invocation.
 pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineError> {
     extras::check(vm)?;
     let extra = usize::from(vm.extras.balloon.is_some()) + usize::from(vm.extras.screen);
@@ -101,7 +97,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
             name: vm.name.clone(),
             backend: Backend::Qemu,
             why: format!(
-                "{} drives and {} interfaces are more than the {MAX_DEVICES} devices it has room for",
+                "{} drives and {} interfaces exceed the limit of {MAX_DEVICES} devices",
                 vm.drives.len(),
                 vm.nics.len()
             ),
@@ -109,7 +105,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
     }
     let mut argv = Argv::default();
     argv.pair("-name", format!("stead:{}", escaped(&vm.name)));
-    // Only what is named here: no default devices, no configuration of the host.
+    // Disable default devices and ignore the host's QEMU configuration.
     argv.words(&["-nodefaults", "-no-user-config", "-display", "none"]);
     argv.words(&["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"]);
     let (kernel, accelerator) = vm.own_kernel(Backend::Qemu)?;
@@ -126,7 +122,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
         _ => machine.to_string(),
     };
     let unused = if machine == MachineType::Q35 { ",sata=off,smbus=off" } else { "" };
-    // Its memory has the same name however it starts: a suspended machine's is found by it.
+    // The memory backend has the same ID in every start mode, because restoring a snapshot looks it up by ID.
     argv.pair(
         "-machine",
         format!("{name}{unused},usb=off,vmport=off,dump-guest-core=off,memory-backend=ram"),
@@ -138,7 +134,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
     };
     let is_shared = facts.plugs.iter().any(|plug| matches!(plug, Plug::Shares(_)));
     let backend = match &facts.start {
-        // Sealed against shrinking, without which the switch does not touch it.
+        // A memfd is sealed against shrinking, which the switch requires before it maps the memory.
         Start::Kernel | Start::Resume(_) if is_shared => {
             format!("memory-backend-memfd,id=ram,size={memory},share=on")
         }
@@ -158,7 +154,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
         }
         argv.pair("-append", kernel_command_line(vm));
     }
-    // A reset ends QEMU, and the supervisor starts it again with everything read anew.
+    // QEMU exits on reset, and the supervisor restarts it with a freshly read configuration.
     argv.words(&["-no-reboot"]);
     for socket in [QMP_SOCKET, CONTROL_SOCKET] {
         argv.pair("-qmp", format!("unix:{socket},server=on,wait=off"));
@@ -182,10 +178,11 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
         if let Plug::Shares(socket) = plug {
             let [_, id] = devices::nic_ids(nic.mac);
             argv.pair("-chardev", format!("socket,id={id},path={socket},server=on,wait=off"));
-            // QEMU would say yes to a guest that wants less done for it, and the switch would not know.
+            // QEMU would let the guest turn offloads off without notifying the switch.
             device["ctrl_guest_offloads"] = false.into();
             if accelerator == Accelerator::Tcg {
-                // With them, QEMU 7.2 crashes when the card starts: it looks for KVM then. (10 does not, and is no faster with them.)
+                // With MSI-X vectors, QEMU 7.2 crashes under emulation when the NIC starts, because it tries to use
+                // KVM. QEMU 10 does not crash, but is no faster with them.
                 device["vectors"] = 0.into();
             }
         }
@@ -195,12 +192,13 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
     Ok(Invocation { program: PROGRAM, argv: argv.0, cwd: vm.dir.clone() })
 }
 
-/// Room for translated code, in MiB. QEMU takes up to 1 GiB for it, however small the machine is; what has no room is translated again.
+/// Returns the size of the TCG translation cache in MiB. By default QEMU uses up to 1 GiB, however small the machine
+/// is. Code evicted from the cache is translated again.
 fn translations(vm: &Vm) -> u64 {
     (vm.memory.0 >> 22).clamp(128, 512)
 }
 
-/// The host's end of an interface.
+/// Returns the `-netdev` value for the host side of a NIC.
 fn netdev(nic: &Nic, plug: &Plug, has_vhost: bool) -> String {
     let [_, id] = devices::nic_ids(nic.mac);
     match plug {
@@ -214,18 +212,18 @@ fn netdev(nic: &Nic, plug: &Plug, has_vhost: bool) -> String {
     }
 }
 
-/// A value in a list of options: a comma would end it.
+/// Escapes commas, which would otherwise end a value in a QEMU option list.
 fn escaped(value: &str) -> String {
     value.replace(',', ",,")
 }
 
-/// No secret goes here: any process of the guest can read it.
+/// Returns the kernel command line. Any guest process can read it, so it must not contain secrets.
 fn kernel_command_line(vm: &Vm) -> String {
-    // A kernel that panics reboots at once; the supervisor slows a loop down.
+    // Reboot immediately on panic. The supervisor rate-limits reboot loops.
     let mut line = "console=ttyS0 panic=-1".to_owned();
     if vm.accelerator == Some(Accelerator::Tcg) {
-        // Under emulation mitigations protect nothing, clocks are the host's, and every instruction costs. Never under
-        // KVM, where these would weaken the guest.
+        // Under emulation, mitigations protect nothing, the clocks are the host's, and every instruction is expensive.
+        // Never use these flags with KVM, where they would weaken the guest's security.
         line.push_str(
             " no_timer_check tsc=reliable mitigations=off nokaslr cryptomgr.notests init_on_alloc=0",
         );
@@ -237,7 +235,7 @@ fn kernel_command_line(vm: &Vm) -> String {
     line
 }
 
-/// QEMU's own network, with these ports of the host. It leads out, or nowhere.
+/// Returns the `-netdev` value for QEMU's user-mode network with the given port forwards, with or without egress.
 fn forwards(id: &str, leads_out: bool, (address, prefix): (Ipv4Addr, u8), ports: &[PublishWord]) -> String {
     let restrict = if leads_out { "off" } else { "on" };
     let mut netdev = format!("user,id={id},ipv6=off,restrict={restrict},net={address}/{prefix}");
@@ -350,7 +348,7 @@ mod tests {
                 "-netdev tap,id=net-020000000001,fd=7,vhost=on"
             ]
         );
-        assert!(!kvm.contains("mitigations"), "mitigations were weakened where they count");
+        assert!(!kvm.contains("mitigations"), "mitigations are disabled under KVM");
     }
 
     #[test]
@@ -439,6 +437,6 @@ mod tests {
     fn too_many_devices_are_refused() {
         let mut vm = with(Accelerator::Tcg);
         vm.drives = vec![vm.drives[0].clone(); 30];
-        assert!(invocation(&vm, &facts()).unwrap_err().to_string().contains("room for"));
+        assert!(invocation(&vm, &facts()).unwrap_err().to_string().contains("exceed the limit"));
     }
 }

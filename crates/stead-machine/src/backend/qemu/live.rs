@@ -1,4 +1,6 @@
-//! What can be done with a machine while it runs, over a QMP socket of its own: the other is its supervisor's.
+//! Implements hotplug, rate limit changes, suspend and I/O counters for a running QEMU machine.
+//!
+//! These operations use the control QMP socket, because the supervisor occupies the other one.
 
 use super::{
     Qemu,
@@ -34,22 +36,23 @@ use stead_os::{
 };
 use tokio::time::timeout;
 
-/// A machine's state while it is suspended: everything but its disks.
+/// The state file of a suspended machine. It holds everything except the disks.
 pub(super) const SUSPENDED: &str = "suspended";
-/// The same while it is written.
+/// The temporary name of the state file while it is being written.
 pub(super) const NEW_SUSPENDED: &str = "suspended.new";
-/// The hardware addresses of those of its interfaces whose switch uses its memory. Their drivers leave work to the switch, which only an
-/// interface of the same kind can go on with.
+/// The file that lists the MAC addresses of a suspended machine's vhost-user NICs. The guest has negotiated offloads on
+/// them, so they must be resumed with vhost-user again.
 pub(super) const SHARED: &str = "suspended.shared";
-/// The version of its machine type, e.g. `pc-i440fx-7.2`. To a newer QEMU, `pc` is a newer machine, in which the state has no place.
+/// The file that holds a suspended machine's versioned machine type, such as `pc-i440fx-7.2`. In a newer QEMU, `pc`
+/// means a newer type that cannot load the saved state.
 const TYPE: &str = "suspended.type";
-/// How long QEMU may take to make its sockets.
+/// How long QEMU may take to create its sockets.
 const SOCKET_PATIENCE: Duration = Duration::from_secs(5);
-/// How long numbers are waited for.
+/// The timeout for reading I/O counters.
 const COUNT_PATIENCE: Duration = Duration::from_secs(1);
-/// How long a guest may take to let go of a device. Kernels do so within milliseconds, or never.
+/// How long a guest may take to release a device. Kernels do so either within milliseconds or never.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(15);
-/// More than any disk takes, in bytes a second: a machine that is suspended need not share it.
+/// A migration bandwidth, in bytes per second, that is faster than any disk. Suspending does not need to be throttled.
 const AT_ONCE: u64 = 1 << 40;
 
 async fn connect(vm: &Vm, patience: Duration) -> Result<Qmp, MachineError> {
@@ -58,7 +61,7 @@ async fn connect(vm: &Vm, patience: Duration) -> Result<Qmp, MachineError> {
     Qmp::connect(&socket, patience).await.map_err(|e| match socket.exists() {
         true => refused(e),
         false => MachineError::Qemu(format!(
-            "QEMU cannot be reached: {} is gone; stop the machine and start it again",
+            "cannot reach QEMU: its socket {} is missing; stop the machine and start it again",
             socket.display()
         )),
     })
@@ -72,17 +75,17 @@ async fn tell(qmp: &Qmp, command: &impl Command) -> Result<(), MachineError> {
     qmp.execute(command, PATIENCE).await.map(drop).map_err(refused)
 }
 
-/// Where a suspended machine's state is.
+/// Returns the path of a suspended machine's state file.
 pub(super) fn suspended(dir: &Path) -> PathBuf {
     dir.join(SUSPENDED)
 }
 
-/// The interfaces in [`SHARED`].
+/// Reads the MAC addresses from [`SHARED`].
 pub(super) fn shared(dir: &Path) -> Vec<MacAddress> {
     files::read_json::<Plain<_>>(&dir.join(SHARED)).unwrap_or_default().0
 }
 
-/// What [`TYPE`] says.
+/// Reads the machine type from [`TYPE`].
 pub(super) fn suspended_type(dir: &Path) -> Option<String> {
     files::read_json::<Plain<_>>(&dir.join(TYPE))?.0
 }
@@ -95,7 +98,7 @@ impl Live for Qemu {
             let sum = |what: fn(&stead_os::qmp::BlockBytes) -> u64| {
                 Bytes(used.iter().map(|one| what(&one.stats)).sum())
             };
-            // What the host sends to a tap, the machine receives.
+            // A tap's transmit counter is the machine's receive counter.
             let taps =
                 |counter: &str| vm.nics.iter().map(|nic| tap_counter(nic, counter)).sum::<Option<u64>>();
             Some(Traffic {
@@ -123,9 +126,10 @@ impl Live for Qemu {
     fn suspend<'a>(&self, vm: &'a Vm, note: Note<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
             let qmp = connect(vm, PATIENCE).await?;
-            // It runs until all but the last of its memory is written.
+            // The guest keeps running until nearly all of its memory has been written.
             let converges = MigrationCapability { capability: "auto-converge", state: true };
-            // One that went on from a template had this, and would then be read by the same only.
+            // A fork starts with this capability set. Clear it, or the state file would depend on the template's
+            // memory.
             let in_file = MigrationCapability { capability: "x-ignore-shared", state: false };
             tell(&qmp, &MigrateSetCapabilities { capabilities: vec![converges, in_file] }).await?;
             tell(&qmp, &MigrateSetParameters { max_bandwidth: AT_ONCE }).await?;
@@ -143,11 +147,11 @@ impl Live for Qemu {
             let written = template::save(&qmp, &vm.dir, NEW_SUSPENDED).await;
             let kept = written.map_err(|e| MachineError::Qemu(chain(&e))).and_then(|()| {
                 File::open(&new).and_then(|file| file.sync_all()).at("write", &new)?;
-                note().at("look at the disks of", &vm.dir)?;
+                note().at("inspect the disks of", &vm.dir)?;
                 Ok(fs::rename(&new, suspended(&vm.dir)).at("rename", &new)?)
             });
             if kept.is_err() {
-                // As if nobody had asked.
+                // Resume the machine so that a failed suspend has no effect.
                 let _ = fs::remove_file(&new);
                 let _ = qmp.execute(&Cont {}, PATIENCE).await;
             }
@@ -168,13 +172,13 @@ impl Live for Qemu {
     }
 }
 
-/// A counter of the tap that an interface is plugged into.
+/// Reads a statistics counter of a NIC's tap. Returns `None` for other kinds of NIC.
 fn tap_counter(nic: &Nic, counter: &str) -> Option<u64> {
     let Link::Tap(tap) = &nic.link else { return None };
     fs::read_to_string(format!("/sys/class/net/{tap}/statistics/{counter}")).ok()?.trim().parse().ok()
 }
 
-/// Gives a drive its limits, and tells the guest how large it is now.
+/// Applies a drive's rate limits and notifies the guest of its current size.
 async fn limit(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
     let group = QomSet {
         path: format!("/objects/{}", group_id(drive)),
@@ -184,7 +188,7 @@ async fn limit(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
     let [_, disk, limited] = node_ids(drive);
     let top = match qmp.execute(&group, PATIENCE).await {
         Ok(_) => limited,
-        // It was started without.
+        // The drive was started without limits, so it has no throttle group.
         Err(QmpError::Refused { .. }) => {
             let rate = |rate: Option<stead_model::rates::Rate>| rate.map_or(0, |rate| rate.per_second());
             let id = format!("/machine/peripheral/{}/virtio-backend", drive_id(drive));
@@ -194,10 +198,10 @@ async fn limit(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
         }
         Err(e) => return Err(refused(e)),
     };
-    // A device has a size only for who looks for its end.
+    // A block device's metadata reports no size, so seek to the end.
     let size = File::open(&drive.path).and_then(|mut file| file.seek(SeekFrom::End(0)));
     let size = size.at("read", &drive.path)?;
-    // Half a sector at the end would be cut off.
+    // Resizing would truncate a partial final sector.
     let is_whole = size > 0 && size % 512 == 0;
     if is_whole && !drive.read_only && drive.format == DriveFormat::Raw {
         tell(qmp, &BlockResize { node_name: top, size }).await?;
@@ -208,7 +212,7 @@ async fn limit(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
 impl Plugs for Qemu {
     fn free_slot(&self, vm: &Vm) -> Result<u8, MachineError> {
         places::free(vm)
-            .ok_or_else(|| MachineError::Qemu("the machine has no room for another device".to_owned()))
+            .ok_or_else(|| MachineError::Qemu("the machine has no free slot for another device".to_owned()))
     }
 
     fn attach<'a>(&self, vm: &'a Vm, device: &'a Device) -> LocalBoxFuture<'a, Result<(), MachineError>> {
@@ -220,7 +224,7 @@ impl Plugs for Qemu {
                 Device::Nic(new) => plug_nic(&qmp, new, machine).await,
             };
             if attached.is_err() {
-                // Whatever was made before it went wrong.
+                // Remove the objects that were created before the failure.
                 remove_parts(&qmp, device).await;
             }
             attached
@@ -235,7 +239,7 @@ impl Plugs for Qemu {
                 Device::Nic(nic) => nic_ids(nic.mac)[0].clone(),
             };
             match qmp.execute(&DeviceDel { id: id.clone() }, PATIENCE).await {
-                // Somebody was faster, or it went late.
+                // The device is already gone: another command removed it, or an earlier request completed late.
                 Err(QmpError::Refused { refusal, .. }) if refusal.class == "DeviceNotFound" => {}
                 Err(QmpError::Refused { refusal, .. })
                     if !refusal.desc.contains("in the process of unplug") =>
@@ -256,7 +260,8 @@ impl Plugs for Qemu {
                         }
                     };
                     timeout(RELEASE_PATIENCE, gone).await.map_err(|_| {
-                        let why = "the guest does not let go of it: its kernel may not be up yet, or cannot";
+                        let why = "the guest did not release the device: its kernel may still be booting or may not \
+                         support hot-unplug";
                         MachineError::Qemu(why.to_owned())
                     })?;
                 }
@@ -287,17 +292,17 @@ async fn plug_drive(qmp: &Qmp, new: &Drive, machine: MachineType) -> Result<(), 
 
 async fn plug_nic(qmp: &Qmp, new: &Nic, machine: MachineType) -> Result<(), MachineError> {
     let netdev = netdev(new).ok_or_else(|| {
-        MachineError::Qemu("only taps and switches can be plugged in while a machine runs".to_owned())
+        MachineError::Qemu("only tap and switch interfaces can be hotplugged".to_owned())
     })?;
     tell(qmp, &NetdevAdd(netdev)).await?;
     tell(qmp, &DeviceAdd(nic(new, machine))).await
 }
 
-/// The host's end of an interface, where QEMU can make it by itself.
+/// Returns the netdev definition for a NIC, or `None` if QEMU cannot create it without help.
 fn netdev(nic: &Nic) -> Option<Value> {
     let [_, id] = nic_ids(nic.mac);
     match &nic.link {
-        // Without a script, QEMU starts no program, which its sandbox forbids.
+        // Disable the tap scripts, because QEMU's sandbox forbids running programs.
         Link::Tap(tap) => {
             Some(json!({ "type": "tap", "id": id, "ifname": tap, "script": "no", "downscript": "no" }))
         }
@@ -309,7 +314,7 @@ fn netdev(nic: &Nic) -> Option<Value> {
     }
 }
 
-/// Removes what a device was made of. What is not there is no error.
+/// Removes the QEMU objects behind a device, ignoring any that do not exist.
 async fn remove_parts(qmp: &Qmp, device: &Device) {
     match device {
         Device::Drive(drive) => {

@@ -1,6 +1,7 @@
-//! The `qemu` backend: a machine with a kernel of its own, in QEMU, with KVM where it works and else by emulation.
+//! The `qemu` backend, which runs each machine as a VM. It uses KVM when available and emulation otherwise.
 //!
-//! Owns QEMU's process, its taps, its drives and its logs. Does not own what the guest does.
+//! This module manages the QEMU process, its taps, its drives and its logs. It does not manage anything inside the
+//! guest.
 
 mod devices;
 mod extras;
@@ -52,10 +53,9 @@ use stead_switch::control::{self, Transport};
 use template::{PATIENCE, Template, TemplateError};
 use tokio::task::spawn_blocking;
 
-/// The log of QEMU's own messages turns over at this size; there are a few lines at most.
+/// The size at which QEMU's own log is rotated. It normally holds only a few lines.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 
-/// The backend.
 pub(super) struct Qemu;
 
 impl Driver for Qemu {
@@ -89,7 +89,7 @@ impl Driver for Qemu {
             found.push(format!("{} is not installed", PROGRAM.name));
         }
         if host.tun != Device::Opens {
-            found.push("/dev/net/tun does not open".to_owned());
+            found.push("cannot open /dev/net/tun".to_owned());
         }
         found
     }
@@ -104,7 +104,7 @@ impl Driver for Qemu {
         }
         let netns = Some(spec.netns.clone());
         let mut vm = Vm::of_node(spec)?;
-        // Its devices never change, so they need no places.
+        // A cluster node's devices never change, so they need no fixed slots.
         places::choose_type(&mut vm);
         Ok(Box::new(Machine { vm, netns, console: None, template: None }))
     }
@@ -121,7 +121,7 @@ impl Driver for Qemu {
     fn script(&self, vm: &Vm) -> Result<Script, MachineError> {
         let template = vm.templates.as_ref().and_then(|at| Template::of(vm, at).ok());
         let start = template.as_ref().map_or(Start::Kernel, |template| Start::Fork(template.memory()));
-        // The first three are its standard streams.
+        // Descriptors 0 to 2 are the standard streams.
         let mut descriptors = 3..;
         let mut commands = Vec::new();
         let mut plugs = Vec::new();
@@ -166,7 +166,7 @@ impl Driver for Qemu {
         Some(self)
     }
 
-    /// Nothing: QEMU dies with its supervisor, and its taps with it.
+    /// Does nothing: QEMU is killed when its supervisor exits, and its taps disappear with it.
     fn cleanup(&self, _: &[&MachineSpec]) -> Result<(), TeardownError> {
         Ok(())
     }
@@ -176,19 +176,19 @@ impl Driver for Qemu {
     }
 }
 
-/// Whether the kernel can carry packets of taps by itself.
+/// Returns whether the host has vhost-net, which moves tap packets inside the kernel.
 fn has_vhost() -> bool {
     Path::new("/dev/vhost-net").exists()
 }
 
-/// A machine whose disks are there.
+/// A machine whose disks exist.
 struct Machine {
     vm: Vm,
     /// The network namespace that QEMU runs in.
     netns: Option<String>,
-    /// The other end of its serial console; without one it has a log and a socket.
+    /// The socket attached to the serial console. Without it, the console gets a log and a listening socket.
     console: Option<OwnedFd>,
-    /// What its next boot goes on from.
+    /// The boot snapshot from which the next boot is restored.
     template: Option<Template>,
 }
 
@@ -230,15 +230,15 @@ impl Prepared for Machine {
 }
 
 fn without_template(error: &TemplateError) {
-    note(format_args!("there is no template, so the machine starts its kernel: {}", chain(error)));
+    note(format_args!("cannot use a boot snapshot, booting the kernel instead: {}", chain(error)));
 }
 
 impl Machine {
-    /// Starts QEMU in the state of a template. One that does not work is removed: the next boot makes it anew.
+    /// Starts QEMU from a template. If restoring fails, the template is deleted so that the next boot recreates it.
     async fn fork(&self, template: &Template) -> Result<Running, TemplateError> {
         let vm = &self.vm;
         if let Some(node) = &vm.node {
-            let fork = Template::fork(vm).at("make random numbers for", &vm.dir)?;
+            let fork = Template::fork(vm).at("generate a random seed for", &vm.dir)?;
             node.write_drive(&vm.dir, Some(fork)).map_err(Box::new)?;
         }
         let state = template.open()?;
@@ -256,15 +256,14 @@ impl Machine {
         Ok(self.running(process, monitor, network))
     }
 
-    /// Starts QEMU where the machine was when it was suspended. It never goes on from there a second time: its disks are about to
-    /// change.
+    /// Resumes a suspended machine. The saved state is then deleted, because the disks are about to change.
     async fn resume(&self) -> Result<Running, MachineError> {
         let vm = &self.vm;
         let path = suspended(&vm.dir);
         if let Some(node) = &vm.node {
-            // As large as it was; the node has read it.
+            // The node has already read its spec drive, but the drive must keep its size.
             let fork = vm.templates.is_some().then(|| Template::fork(vm)).transpose();
-            node.write_drive(&vm.dir, fork.at("make random numbers for", &vm.dir)?)?;
+            node.write_drive(&vm.dir, fork.at("generate a random seed for", &vm.dir)?)?;
         }
         let state = template::open(&path)?;
         let number = state.as_raw_fd();
@@ -284,7 +283,7 @@ impl Machine {
         };
         let qmp = process.told(&vm.dir, told).await.map_err(|e| {
             MachineError::Qemu(format!(
-                "the machine cannot go on where it was: {}; without {} it boots anew",
+                "cannot resume the machine: {}; delete {} to boot from scratch",
                 chain(&e),
                 path.display()
             ))
@@ -297,13 +296,13 @@ impl Machine {
         Running { process, monitor, dir: self.vm.dir.clone(), _network: network, status: None, reason: None }
     }
 
-    /// Starts QEMU, and before it what its interfaces are plugged into.
+    /// Sets up the host side of the NICs, then starts QEMU.
     async fn start(&self, start: Start, mut keep: Vec<OwnedFd>) -> Result<(Process, Network), MachineError> {
         let vm = &self.vm;
         let failed = MachineError::start(&vm.name);
         let mut plugs = Vec::new();
         let mut network = Network::default();
-        // What it had when it was suspended, it must find again.
+        // A resumed machine must use vhost-user on the same NICs as before.
         let shared = if matches!(start, Start::Resume(_)) { shared(&vm.dir) } else { Vec::new() };
         let mut metadata = match &vm.extras.metadata {
             Some(path) => Some(Metadata::read(path).at("read", path)?),
@@ -330,20 +329,20 @@ impl Machine {
                     Err(MachineError::Uplink(why))
                         if (uplink::is_confined(&why) || uplink::is_offline(&why)) && metadata.is_none() =>
                     {
-                        note(format_args!("QEMU's own network is used, which is slower: {why}"));
+                        note(format_args!("falling back to QEMU's slower user-mode network: {why}"));
                         Plug::Own(publish.clone())
                     }
                     started => {
                         let (uplink, listener) = started?;
                         network.uplink = Some(uplink);
-                        // QEMU could accept each passt itself. But it blocks on sockets that it has accepted, as passt does: with
-                        // traffic in both directions each would wait for the other.
+                        // Relay the frames instead of letting QEMU accept passt's connection. Both block on their
+                        // sockets, so with traffic in both directions they could deadlock.
                         let passt = wire::Network::accepted(listener).map_err(failed)?;
                         keep.push(network.wire(passt, metadata.take()).map_err(failed)?);
                         Plug::Connected(keep[keep.len() - 1].as_raw_fd())
                     }
                 },
-                // A switch of Stead's connects to the machine, and its frames take no way around.
+                // A Stead switch connects to the machine directly, without a relay.
                 Link::Socket(path)
                     if metadata.is_none()
                         && (control::socket_of(path).exists() || shared.contains(&nic.mac)) =>
@@ -363,7 +362,7 @@ impl Machine {
                     }
                 }
                 Link::Socket(path) => {
-                    // QEMU itself would not connect again when the switch comes back.
+                    // Use a relay, because QEMU would not reconnect after the switch restarts.
                     let switch = wire::Network::switch(path, &vm.name).at("connect to switch", path)?;
                     keep.push(network.wire(switch, metadata.take()).map_err(failed)?);
                     Plug::Connected(keep[keep.len() - 1].as_raw_fd())
@@ -394,9 +393,9 @@ impl Machine {
     }
 }
 
-/// How a machine that comes to life so exchanges frames with the switch at a socket.
+/// Chooses how a machine with the given start mode exchanges frames with the switch.
 fn transport(switch: &Path, start: &Start) -> Transport {
-    // Forks map their memory for themselves.
+    // Forks map their memory privately, so they cannot use vhost-user.
     if *start == Start::Kernel && control::knows(switch, Transport::VhostUser) {
         Transport::VhostUser
     } else {
@@ -404,17 +403,17 @@ fn transport(switch: &Path, start: &Start) -> Transport {
     }
 }
 
-/// The name of the socket at which an interface waits for its switch.
+/// Returns the name of the socket on which a NIC listens for its switch.
 fn socket_of(nic: &Nic) -> String {
     format!("{}.sock", devices::nic_ids(nic.mac)[0])
 }
 
-/// What a machine has besides QEMU for its interfaces. Gone with this value.
+/// The helpers that serve a machine's NICs, all stopped on drop.
 #[derive(Default)]
 struct Network {
     uplink: Option<Uplink>,
     wires: Vec<Wire>,
-    /// Those that switches connect to, once the machine listens.
+    /// The NICs that a switch connects to once QEMU is listening.
     ports: Ports,
 }
 
@@ -423,7 +422,7 @@ impl Network {
         mem::take(&mut self.ports)
     }
 
-    /// Puts a wire between a machine and what it is plugged into; returns the machine's end.
+    /// Starts a relay between the machine and `network`, and returns the machine's end of it.
     fn wire(&mut self, network: wire::Network, metadata: Option<Metadata>) -> io::Result<OwnedFd> {
         let (ours, theirs) = UnixStream::pair()?;
         self.wires.push(Wire::start(End::Stream(ours.into()), network, metadata)?);
@@ -431,7 +430,7 @@ impl Network {
     }
 }
 
-/// Starts QEMU. What it says itself is in a log in `dir`.
+/// Starts QEMU, with its own output logged in `dir`.
 async fn launch(
     made: &Invocation,
     dir: &Path,
@@ -445,7 +444,7 @@ async fn launch(
         Ok((messages.try_clone()?, messages))
     };
     let (output, errors) = log().map_err(PathError::new("write", &log_path))?;
-    // The one that the doctor finds, also if only the user's own search path has it.
+    // Resolve the binary the same way as `stead doctor`, which includes the user's PATH.
     let program = command::find(made.program.name).ok_or(MachineError::Missing(made.program))?;
     let mut command = Command::new(&program);
     command
@@ -461,20 +460,19 @@ async fn launch(
     started.map_err(|source| MachineError::Exec { exe: program, source })
 }
 
-/// The end of what QEMU has said itself.
+/// Returns the end of QEMU's log.
 fn last_words(dir: &Path) -> String {
     files::tail(&dir.join("qemu.log"), 500)
 }
 
-/// QEMU's process.
 struct Process {
     child: Tethered,
-    /// What its arguments ask of it.
+    /// The QEMU features that the command line uses.
     needs: BTreeSet<installed::Part>,
 }
 
 impl Process {
-    /// Waits until it has been told where to go on. If that fails it has ended.
+    /// Waits for `restore` to load the machine's state. On failure, QEMU is no longer running.
     async fn told(
         &mut self,
         dir: &Path,
@@ -486,7 +484,7 @@ impl Process {
                 Err(e) => {
                     self.child.signal(Signal::KILL);
                     let _ = self.child.ended().await;
-                    // It hangs up when it refuses a state, and says why only in its log.
+                    // QEMU closes the connection when it rejects a state, and reports the cause only in its log.
                     if !matches!(e, TemplateError::Qmp(QmpError::Closed { .. })) {
                         return Err(e);
                     }
@@ -497,7 +495,7 @@ impl Process {
         Err(TemplateError::Ended(self.why(dir).await))
     }
 
-    /// Why it has given up: what it lacks, and its own words.
+    /// Explains why QEMU exited, from its missing features and the end of its log.
     async fn why(&self, dir: &Path) -> String {
         let needs = self.needs.clone();
         let probed = spawn_blocking(move || installed::probe(&needs)).await.ok().flatten();
@@ -506,15 +504,14 @@ impl Process {
     }
 }
 
-/// A running QEMU.
 struct Running {
     process: Process,
     monitor: Monitor,
     dir: PathBuf,
     _network: Network,
-    /// How it ended.
+    /// QEMU's exit status, once it has exited.
     status: Option<ExitStatus>,
-    /// What it had reported by then.
+    /// The shutdown reason that QEMU reported before it exited.
     reason: Option<Option<Reason>>,
 }
 
@@ -524,7 +521,7 @@ impl Guest for Running {
     }
     fn exit(&mut self) -> LocalBoxFuture<'_, Exit> {
         Box::pin(async {
-            // Both are kept: this may be dropped at any moment, and called again.
+            // Cache both results, because this future may be cancelled and polled again.
             let status = match self.status {
                 Some(status) => status,
                 None => match self.process.child.ended().await {
@@ -545,7 +542,7 @@ impl Guest for Running {
                 (_, Some(_)) => self.process.why(&self.dir).await,
                 (_, None) => last_words(&self.dir),
             };
-            Exit::Crashed(format!("qemu ended: {status}; {why}").trim_end_matches("; ").to_owned())
+            Exit::Crashed(format!("qemu exited: {status}; {why}").trim_end_matches("; ").to_owned())
         })
     }
     fn ask_to_end(&self) {

@@ -1,6 +1,7 @@
-//! What a supervisor needs of QEMU's machine protocol: the power button, and the reason of QEMU's end.
+//! The supervisor's QMP connection. It presses the power button, records why QEMU exited, resumes a machine that was
+//! paused by a full disk, and reconnects switches.
 //!
-//! Does not own the protocol (`stead_os::qmp`).
+//! The protocol itself is implemented in `stead_os::qmp`.
 
 use super::{
     invocation::QMP_SOCKET,
@@ -22,29 +23,29 @@ use stead_os::{
 };
 use tokio::{sync::Notify, task::JoinHandle, time::timeout};
 
-/// QEMU listens within milliseconds of its start; the rest is for an overloaded host.
+/// QEMU normally listens within milliseconds of starting. The margin is for overloaded hosts.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
-/// QEMU answers at once; the rest is for an overloaded host.
+/// QEMU normally responds immediately. The margin is for overloaded hosts.
 const PRESS_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a guest has before its power button is pressed again.
+/// The interval between presses of the power button.
 const PRESS_AGAIN: Duration = Duration::from_secs(2);
-/// Pause before a switch that is not there is looked for again.
+/// The interval between attempts to reconnect a switch.
 const PLUG_AGAIN: Duration = Duration::from_millis(500);
-/// How long a machine waits for room on the host's disk before it tries again.
+/// The interval between attempts to resume a machine that was paused by a full host disk.
 const ROOM_AGAIN: Duration = Duration::from_secs(3);
-/// Pause between two looks whether whoever suspends a machine still lives.
+/// The interval for checking whether the process that is suspending the machine is still alive.
 const ABANDONED_AGAIN: Duration = Duration::from_secs(1);
-/// Everything QEMU has sent is read within this after its end.
+/// Time allowed to read QEMU's remaining events after it exits.
 const REASON_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Why a guest ended, as far as it makes a difference (`ShutdownCause` of QEMU's QAPI schema).
+/// Why a guest shut down: a simplified `ShutdownCause` from QEMU's QAPI schema.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// The guest asked for a reset.
+    /// The guest requested a reset.
     Reset,
     /// The guest powered off.
     PowerOff,
-    /// The host ended it.
+    /// The host stopped the guest.
     Host,
     /// The guest's kernel panicked.
     Panic,
@@ -64,7 +65,7 @@ impl Reason {
     }
 }
 
-/// A connection to one QEMU, kept by a task until QEMU is gone.
+/// A background task that holds a QMP connection until QEMU exits.
 #[derive(Debug)]
 pub(super) struct Monitor {
     button: Arc<Notify>,
@@ -72,7 +73,8 @@ pub(super) struct Monitor {
 }
 
 impl Monitor {
-    /// Connects to the QEMU of this machine's directory as soon as it is there, leaves the guest that much memory, and keeps its interfaces plugged in.
+    /// Connects to the QEMU in `dir` once it is listening, sets the balloon target to `left`, and keeps the switch
+    /// ports connected.
     pub(super) fn start(dir: &Path, left: Option<Balloon>, mut ports: Ports) -> Self {
         let socket = dir.join(QMP_SOCKET);
         let qmp = async move {
@@ -82,7 +84,7 @@ impl Monitor {
         Self::over(qmp, dir, left)
     }
 
-    /// As [`Self::start`], with a connection that is there, or will be.
+    /// Like [`Self::start`], but uses the connection that `qmp` resolves to.
     pub(super) fn over(
         qmp: impl Future<Output = Result<(Qmp, Ports), QmpError>> + Send + 'static,
         dir: &Path,
@@ -93,13 +95,13 @@ impl Monitor {
         Self { button, watch }
     }
 
-    /// Presses the power button, again and again until QEMU ends: a guest's kernel forgets a press when nothing listens
-    /// to it yet.
+    /// Presses the power button repeatedly until QEMU exits. A guest kernel ignores presses until something is
+    /// listening for them.
     pub(super) fn press_power_button(&self) {
         self.button.notify_one();
     }
 
-    /// Why it ended, if it has reported that. To be called once, after its end.
+    /// Returns the shutdown reason, if QEMU reported one. Call this only once, after QEMU has exited.
     pub(super) async fn reason(&mut self) -> Option<Reason> {
         timeout(REASON_PATIENCE, &mut self.watch).await.ok()?.ok()?
     }
@@ -111,29 +113,30 @@ impl Drop for Monitor {
     }
 }
 
-/// Whether an event says that a machine was stopped because one of its disks cannot grow (`BLOCK_IO_ERROR` in QEMU's QAPI schema).
+/// Returns whether an event reports that the machine was paused because a disk cannot grow (`BLOCK_IO_ERROR` in the
+/// QAPI schema).
 fn has_no_room(event: &Event) -> bool {
     event.name == "BLOCK_IO_ERROR" && event.data.get("action").is_some_and(|action| action == "stop")
 }
 
-/// Finishes what a killed `suspend` began: a machine whose state counts already ends, any other goes on. The answer is whether there is
-/// nothing more to wait for.
+/// Completes or rolls back an interrupted `suspend`. If the state file is complete, QEMU quits; otherwise the machine
+/// resumes. Returns `false` if the check must be repeated.
 async fn finish_abandoned(qmp: &Qmp, dir: &Path) -> bool {
     if Lock::is_held(&suspending(dir)).unwrap_or(true) {
         return false;
     }
     let state = qmp.execute(&QueryStatus {}, PRESS_PATIENCE).await;
     if !state.is_ok_and(|state| state.status == "postmigrate") {
-        // Somebody else has stopped it.
+        // The machine was paused for another reason.
         return true;
     }
     match suspended(dir).exists() {
         true => {
-            note("whoever suspended the machine was killed: it is suspended now");
+            note("the suspend command was killed after saving the state; completing the suspend");
             qmp.execute(&Quit {}, PRESS_PATIENCE).await.is_ok()
         }
         false => {
-            note("whoever was suspending the machine was killed: it goes on");
+            note("the suspend command was killed before saving the state; resuming the machine");
             let _ = std::fs::remove_file(dir.join(NEW_SUSPENDED));
             qmp.execute(&Cont {}, PRESS_PATIENCE).await.is_ok()
         }
@@ -163,10 +166,10 @@ async fn watch(
     let mut reason = None;
     let mut pressed = false;
     let mut press = tokio::time::interval(PRESS_AGAIN);
-    // QEMU stops a machine when the host's disk is full. It goes on where it was once there is room.
+    // QEMU pauses the machine when the host's disk is full. Resume it once space is available.
     let (mut waits, mut has_said) = (false, false);
     let mut plug = tokio::time::interval(PLUG_AGAIN);
-    // It stands still when its state is written, until whoever had it written ends it.
+    // The machine pauses after its state is written, and the suspend command then stops it.
     let mut stands = false;
     loop {
         tokio::select! {
@@ -178,16 +181,16 @@ async fn watch(
                 }
                 Some(event) if has_no_room(&event) => {
                     waits = true;
-                    // An empty file fits on a full disk, more often than not.
+                    // An empty file can usually be created even on a full disk.
                     let _ = std::fs::File::create(no_room(&dir));
                     if !std::mem::replace(&mut has_said, true) {
-                        note("the host's disk is full: the machine waits until there is room");
+                        note("the host's disk is full: the machine is paused until space is freed");
                     }
                 }
                 Some(event) if event.name == "NETDEV_STREAM_DISCONNECTED" => {
                     ports.lose(event.data["netdev-id"].as_str().unwrap_or_default());
                 }
-                // The first event has the reason; those after it are consequences.
+                // The first SHUTDOWN event has the cause; later ones are side effects.
                 Some(event) => reason = reason.or(Reason::of(&event)),
                 None => return reason,
             },
@@ -204,7 +207,7 @@ async fn watch(
                 press.reset_immediately();
             }
             _ = press.tick(), if pressed => match qmp.execute(&SystemPowerdown {}, PRESS_PATIENCE).await {
-                // A QEMU that is gone needs no button.
+                // A closed connection means that QEMU has already exited.
                 Ok(_) | Err(QmpError::Closed { .. }) => {}
                 Err(e) => note(chain(&e)),
             },
@@ -234,7 +237,7 @@ mod tests {
         assert_eq!(Reason::of(&Event { name: "STOP".into(), data: Value::Null }), None);
     }
 
-    /// QEMU's end of a monitor, and its next commands, each of which is answered.
+    /// A fake QEMU that checks and acknowledges each command.
     struct Stage(
         tokio::io::Lines<BufReader<tokio::net::unix::OwnedReadHalf>>,
         tokio::net::unix::OwnedWriteHalf,
@@ -269,7 +272,7 @@ mod tests {
         for _ in 0..2 {
             qemu.says(&full).await;
             qemu.hears("cont").await;
-            assert!(no_room(dir.path()).exists(), "whoever looks at the machine is told");
+            assert!(no_room(dir.path()).exists(), "the disk-full marker is missing");
         }
         qemu.says(&json!({"event": "RESUME"})).await;
         drop(qemu);
@@ -281,7 +284,7 @@ mod tests {
     async fn presses_until_the_guest_ends_and_keeps_the_first_reason() {
         let dir = tempfile::tempdir().unwrap();
         let mut monitor = Monitor::start(dir.path(), None, Ports::default());
-        // Before QEMU listens.
+        // Press before QEMU is listening.
         monitor.press_power_button();
         let mut qemu = Stage::open(dir.path()).await;
         for wanted in ["qmp_capabilities", "system_powerdown", "system_powerdown"] {

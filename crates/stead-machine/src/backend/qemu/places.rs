@@ -1,37 +1,36 @@
-//! A machine's chipset, and where its devices are on it.
+//! Chooses a machine's chipset and assigns fixed PCI slots to its devices.
 //!
-//! Pure. QEMU would number devices in their order. After one has left, the others would move up at the next start, and the state of a
-//! suspended machine would no longer fit them.
+//! By default QEMU numbers devices in order. Removing one would then shift the others at the next start, and a
+//! suspended machine's state would no longer match them.
 
 use crate::{Accelerator, vm::Vm};
 use serde_json::Value;
 use std::ops::Range;
 use stead_model::machine::MachineType;
 
-/// The slots of a `pc` machine that its chipset, random numbers, balloon and screen leave.
+/// The slots of a `pc` machine that are not used by the chipset, RNG, balloon or display.
 const SLOTS: Range<u8> = 5..32;
-/// Root ports of a `q35` machine for devices that come later. The guest's kernel looks at each when it starts.
+/// Spare root ports on a `q35` machine, for hotplug. The guest kernel probes each one at boot.
 const SPARE_PORTS: usize = 8;
-/// The first slot with root ports; they are its eight functions.
+/// The first slot that holds root ports. Each slot holds eight, one per function.
 const FIRST_OF_PORTS: u8 = 0x18;
 
-/// Gives a machine the usual chipset unless it has one. `microvm` is none: distributions' kernels find no network card on it, and it
-/// takes no devices while it runs.
+/// Sets the default chipset unless the machine already has one. `microvm` is not an option: distribution kernels find
+/// no NIC on it, and it has no hotplug.
 pub(super) fn choose_type(vm: &mut Vm) {
     let usual = if vm.accelerator == Some(Accelerator::Kvm) { MachineType::Q35 } else { MachineType::Pc };
     vm.extras.machine_type.get_or_insert(usual);
 }
 
-/// A machine's chipset.
 pub(super) fn machine_type(vm: &Vm) -> MachineType {
     vm.extras.machine_type.unwrap_or(MachineType::Pc)
 }
 
-/// Gives drives and interfaces their places, in their order.
+/// Assigns slots to the drives and NICs, in order.
 pub(super) fn assign(vm: &mut Vm) {
     let mut fixed = 0;
     if machine_type(vm) == MachineType::Q35 {
-        // A node's layers and spec never leave, and come first on the machine's own bus.
+        // A node's layer and spec drives come first and are never unplugged, so they stay on the root bus.
         fixed = vm.node.as_ref().map_or(0, |node| node.layers as usize + 1);
         let ports = vm.drives.len() - fixed + vm.nics.len() + SPARE_PORTS;
         vm.extras.root_ports = Some(u8::try_from(ports).unwrap_or(u8::MAX));
@@ -50,7 +49,8 @@ fn all(vm: &Vm) -> Range<u8> {
     }
 }
 
-/// A place for one more device. If possible it is behind all others: then they keep their names when the guest reboots.
+/// Returns a free slot, preferably after all used ones so that existing devices keep their names when the guest
+/// reboots.
 pub(super) fn free(vm: &Vm) -> Option<u8> {
     let drives = vm.drives.iter().map(|drive| drive.slot);
     let taken: Vec<u8> = drives.chain(vm.nics.iter().map(|nic| nic.slot)).flatten().collect();
@@ -58,7 +58,7 @@ pub(super) fn free(vm: &Vm) -> Option<u8> {
     free.clone().find(|place| taken.iter().all(|other| other < place)).or_else(|| free.next())
 }
 
-/// A machine's root ports, as values of `-device`.
+/// Returns the `-device` values for the machine's root ports.
 pub(super) fn root_ports(vm: &Vm) -> impl Iterator<Item = String> {
     (0..vm.extras.root_ports.unwrap_or(0)).map(|n| {
         let (slot, function) = (FIRST_OF_PORTS + n / 8, n % 8);
@@ -66,7 +66,7 @@ pub(super) fn root_ports(vm: &Vm) -> impl Iterator<Item = String> {
     })
 }
 
-/// Puts a device at its place; one without takes the first that is free.
+/// Sets a device's PCI address. Without a slot, QEMU uses the first free one.
 pub(super) fn put(device: &mut Value, place: Option<u8>, machine: MachineType) {
     match (place, machine) {
         (Some(slot), MachineType::Pc) => device["addr"] = format!("{slot:x}").into(),

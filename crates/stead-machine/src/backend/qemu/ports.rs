@@ -1,7 +1,7 @@
-//! Interfaces that a switch connects to: it does so when QEMU has started, and again whenever it has come back.
+//! Connects a machine's NICs to their switches when QEMU starts, and reconnects them after a switch restarts.
 //!
-//! QEMU keeps listening. Where it only moves frames through the socket (`stream`), the machine starts without a switch. Where the
-//! switch uses the machine's memory (`vhost-user`), QEMU does not start before somebody has connected.
+//! QEMU is the listening side. With the `stream` transport, the machine can start without a switch. With `vhost-user`,
+//! QEMU does not start until a client has connected.
 
 use std::{mem, path::PathBuf, time::Duration};
 use stead_os::{chain, note};
@@ -17,30 +17,29 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// A switch answers between two frames; the rest is for an overloaded host.
+/// A switch normally responds between two frames. The margin is for overloaded hosts.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// QEMU listens within milliseconds of its start; the rest is for an overloaded host.
+/// QEMU normally listens within milliseconds of starting. The margin is for overloaded hosts.
 const START_PATIENCE: Duration = Duration::from_secs(10);
-/// A socket is there a moment before QEMU listens.
+/// The socket file appears shortly before QEMU listens on it.
 const LISTEN_PATIENCE: Duration = Duration::from_millis(100);
-/// Pause between two looks at whether it does.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// An interface that waits for a switch to connect to it.
+/// A NIC that listens for a connection from a switch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Port {
-    /// QEMU's name of the host's end.
+    /// The netdev ID.
     pub id: String,
     /// The switch's socket.
     pub switch: PathBuf,
-    /// The machine's.
+    /// The socket on which QEMU listens.
     pub machine: PathBuf,
-    /// How frames go.
     pub transport: Transport,
 }
 
 impl Port {
-    /// Has the switch connect. For `vhost-user`, the connection that is returned ends when the switch's to the machine does.
+    /// Requests that the switch connect to this NIC. With `vhost-user`, the returned connection closes when the switch
+    /// disconnects from the machine.
     async fn plug(&self) -> Result<std::os::unix::net::UnixStream, SwitchError> {
         let Self { switch, machine, transport, .. } = self.clone();
         let late = || SwitchError::Answer(self.switch.clone(), std::io::ErrorKind::TimedOut.into());
@@ -49,26 +48,27 @@ impl Port {
     }
 }
 
-/// The interfaces of one machine.
+/// The switch ports of one machine.
 #[derive(Debug, Default)]
 pub(super) struct Ports {
-    /// Those without a switch.
+    /// Ports that are not connected to a switch.
     unplugged: Vec<Port>,
-    /// Those of which QEMU says when they lose it.
+    /// Connected `stream` ports. QEMU reports when they disconnect.
     plugged: Vec<Port>,
-    /// Those that the switch's connection is watched for. Each task returns its port then.
+    /// One task per connected `vhost-user` port, which returns the port when the switch disconnects.
     watched: JoinSet<Port>,
-    /// Whom QEMU talks to until there is a switch.
+    /// Placeholder clients that let QEMU start while a switch is unavailable.
     stand_ins: Vec<StandIn>,
 }
 
 impl Ports {
-    /// Adds one, which waits.
+    /// Adds a port that is not yet connected.
     pub(super) fn add(&mut self, port: Port) {
         self.unplugged.push(port);
     }
 
-    /// Has somebody connect to those that QEMU waits for at its start: their switches, or else a stand-in.
+    /// Connects the `vhost-user` ports, without which QEMU does not start. Uses a placeholder if a switch is
+    /// unavailable.
     pub(super) async fn greet(&mut self) {
         let deadline = Instant::now() + START_PATIENCE;
         for port in mem::take(&mut self.unplugged) {
@@ -89,7 +89,7 @@ impl Ports {
             match plugged {
                 Ok(connection) => self.watch(port, connection),
                 Err(e) => {
-                    note(format_args!("an interface waits for its switch: {}", chain(&e)));
+                    note(format_args!("an interface is waiting for its switch: {}", chain(&e)));
                     self.stand_ins.extend(StandIn::connect(&port.machine));
                     self.unplugged.push(port);
                 }
@@ -97,17 +97,16 @@ impl Ports {
         }
     }
 
-    /// QEMU has started: whoever stood in for a switch goes.
+    /// Disconnects the placeholders once QEMU has started.
     pub(super) fn dismiss(&mut self) {
         self.stand_ins.clear();
     }
 
-    /// Whether some have no switch.
     pub(super) fn has_unplugged(&self) -> bool {
         !self.unplugged.is_empty()
     }
 
-    /// Has switches connect to those that have none, as far as they are there.
+    /// Tries once to reconnect each disconnected port.
     pub(super) async fn plug(&mut self) {
         for port in mem::take(&mut self.unplugged) {
             match port.plug().await {
@@ -122,19 +121,19 @@ impl Ports {
         self.watched.spawn(async move {
             let connection = connection.set_nonblocking(true).and_then(|()| UnixStream::from_std(connection));
             if let Ok(mut connection) = connection {
-                // Nothing comes but the end.
+                // The switch sends no data, so the read returns only when the connection closes.
                 let _ = connection.read(&mut [0]).await;
             }
             port
         });
     }
 
-    /// QEMU says that the interface with this name has lost its switch.
+    /// Marks a `stream` port as disconnected after QEMU reports it.
     pub(super) fn lose(&mut self, id: &str) {
         self.unplugged.extend(self.plugged.extract_if(.., |port| port.id == id));
     }
 
-    /// Waits until one of the others has lost it.
+    /// Waits until a `vhost-user` port disconnects.
     pub(super) async fn lost(&mut self) {
         match self.watched.join_next().await {
             Some(port) => self.unplugged.extend(port),

@@ -1,8 +1,8 @@
-//! Templates: machines that were started up to where they differ, and saved. Others go on from there.
+//! Creates and restores boot snapshots (templates). A template is a machine that was booted up to the point where it
+//! needs its own identity, then saved.
 //!
-//! A template is a directory with the machine's memory, which forks map and copy what they change of, and the state of its
-//! devices. It is worth nothing once its host has rebooted: nothing is written to the disk in a hurry for it, and the host may
-//! have another kernel then.
+//! Each template is a directory with the guest's memory, which forks map copy-on-write, and its device state. Templates
+//! are invalid after a host reboot, because they are never synced to disk and the host's kernel may have changed.
 
 use super::{
     has_vhost,
@@ -47,46 +47,45 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// QEMU answers at once; the rest is for an overloaded host.
+/// QEMU normally responds immediately. The margin is for overloaded hosts.
 pub(super) const PATIENCE: Duration = Duration::from_secs(30);
-/// Pause between two looks at a migration, or at a lock that somebody else has.
+/// The interval for polling a migration or the template lock.
 const PAUSE: Duration = Duration::from_millis(2);
-/// A template that nobody has used for so long is removed when another one is made.
+/// Templates unused for this long are deleted when another template is created.
 const UNUSED: Duration = Duration::from_secs(24 * 3600);
 
-/// Why there is no template, or no machine from it.
+/// A failure to create a template or to restore a machine from one.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TemplateError {
-    /// One of its files.
     #[error(transparent)]
     Path(#[from] PathError),
-    /// QEMU.
     #[error(transparent)]
     Qmp(#[from] QmpError),
-    /// Its machine does not start.
+    /// QEMU could not be started.
     #[error(transparent)]
     Machine(#[from] Box<MachineError>),
-    /// QEMU's own reason.
-    #[error("its state cannot be moved: {0}")]
+    /// Saving or loading the state failed, with QEMU's error message.
+    #[error("cannot transfer the machine state: {0}")]
     Migration(String),
-    /// With its last words.
-    #[error("QEMU has ended: {0}")]
+    /// QEMU exited, with the end of its log.
+    #[error("QEMU exited: {0}")]
     Ended(String),
-    /// The machine ended or said something else.
-    #[error("its machine did not get as far as that: {0}")]
+    /// The machine exited, timed out or entered rescue mode before it was ready.
+    #[error("the machine did not reach the snapshot point: {0}")]
     NotReady(String),
 }
 
-/// A template.
+/// The location of a template, which may not exist yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Template {
     dir: PathBuf,
-    /// Whether the root is made in it: it is the same for all whose changes are in memory.
+    /// Whether the template includes the assembled root. Machines that keep their root's changes in memory can all
+    /// share it.
     has_root: bool,
 }
 
 impl Template {
-    /// The template of such machines, whether or not it is there.
+    /// Returns the template that matches `vm`, whether or not it exists yet.
     pub(super) fn of(vm: &Vm, templates: &Path) -> Result<Self, TemplateError> {
         let same = Path::new("/");
         let has_root = vm.node.as_ref().is_some_and(NodeFiles::root_is_in_memory);
@@ -120,7 +119,7 @@ impl Template {
         Ok(Self { dir: templates.join(format!("{}-{digest}", this_boot())), has_root })
     }
 
-    /// Where the machine's memory is.
+    /// Returns the path of the guest memory file.
     pub(super) fn memory(&self) -> PathBuf {
         self.dir.join("memory")
     }
@@ -129,13 +128,13 @@ impl Template {
         self.dir.join(STATE)
     }
 
-    /// Makes it unless it is there. May be dropped at any moment.
+    /// Creates the template if it does not exist. Cancel-safe.
     pub(super) async fn ensure(&self, vm: &Vm) -> Result<(), TemplateError> {
         if self.is_there() {
             return Ok(());
         }
         let templates = self.dir.parent().unwrap_or(Path::new("/"));
-        files::private_dir(templates).at("make", templates)?;
+        files::private_dir(templates).at("create", templates)?;
         let path = templates.join("lock");
         let _lock = loop {
             match Lock::take(&path, Duration::ZERO).at("lock", &path)? {
@@ -148,7 +147,7 @@ impl Template {
         }
         sweep(templates);
         let new = self.dir.with_extension("new");
-        files::private_dir(&new).at("make", &new)?;
+        files::private_dir(&new).at("create", &new)?;
         let made = make(vm, &vm.template(&new, self.has_root)).await;
         match made {
             Ok(()) => Ok(fs::rename(&new, &self.dir).at("rename", &new)?),
@@ -159,22 +158,23 @@ impl Template {
         }
     }
 
-    /// Also notes that it is used.
+    /// Returns whether the template exists, and marks it as recently used.
     fn is_there(&self) -> bool {
         File::open(&self.dir).and_then(|dir| dir.set_modified(SystemTime::now())).is_ok()
     }
 
-    /// Removes it. Machines that went on from it keep its memory.
+    /// Deletes the template. Running forks keep their mapping of its memory.
     pub(super) fn remove(&self) {
         let _ = fs::remove_dir_all(&self.dir);
     }
 
-    /// The state of its devices, for a QEMU that inherits the descriptor.
+    /// Opens the device state as a descriptor for QEMU to inherit.
     pub(super) fn open(&self) -> Result<OwnedFd, TemplateError> {
         Ok(open(&self.state())?)
     }
 
-    /// What a machine that goes on from it is told. New for each start.
+    /// Generates the time, random seed and MAC addresses that give a fork its own identity. They are new for each
+    /// start.
     pub(super) fn fork(vm: &Vm) -> io::Result<Fork> {
         let mut seed = [[0; 8]; 4];
         rustix::rand::getrandom(seed.as_flattened_mut(), rustix::rand::GetRandomFlags::empty())?;
@@ -185,17 +185,18 @@ impl Template {
     }
 }
 
-/// The end of a pipe with what [`save`] wrote, for a QEMU that inherits it: since version 11 it reads no descriptor of a file.
+/// Returns a pipe that streams a file written by [`save`], for QEMU to inherit. Since version 11, QEMU does not accept
+/// a regular file's descriptor.
 pub(super) fn open(state: &Path) -> Result<OwnedFd, PathError> {
     let mut file = File::open(state).at("open", state)?;
-    let (end, mut pipe) = io::pipe().at("make a pipe for", state)?;
-    // It ends with QEMU at the latest, which then has closed the other end.
+    let (end, mut pipe) = io::pipe().at("create a pipe for", state)?;
+    // The thread exits at the latest when QEMU does, because that closes the pipe.
     let write = move || io::copy(&mut file, &mut pipe);
     thread::Builder::new().name("state".to_owned()).spawn(write).at("read", state)?;
     Ok(end.into())
 }
 
-/// The size of a drive as the guest sees it, in bytes.
+/// Returns a drive's size as the guest sees it, in bytes.
 fn size(drive: &Drive) -> Result<u64, TemplateError> {
     if drive.serial == VmBoot::SPEC_SERIAL {
         return Ok(VmBoot::FORK_DRIVE);
@@ -205,7 +206,7 @@ fn size(drive: &Drive) -> Result<u64, TemplateError> {
         if drive.format == DriveFormat::Raw {
             return file.seek(SeekFrom::End(0));
         }
-        // After magic number, version, and what is below it (docs/interop/qcow2 of QEMU).
+        // The virtual size follows the magic number, version and backing file fields (QEMU's docs/interop/qcow2).
         let mut size = [0; 8];
         file.read_exact_at(&mut size, 24)?;
         Ok(u64::from_be_bytes(size))
@@ -213,7 +214,7 @@ fn size(drive: &Drive) -> Result<u64, TemplateError> {
     Ok(size().at("read", &drive.path)?)
 }
 
-/// Has a QEMU that waits for a template's state read it, and go on.
+/// Loads a template's device state into a waiting QEMU and resumes the guest.
 pub(super) async fn go_on(qmp: &Qmp, state: i32) -> Result<(), TemplateError> {
     qmp.execute(&without_memory(), PATIENCE).await?;
     read(qmp, state).await?;
@@ -221,13 +222,13 @@ pub(super) async fn go_on(qmp: &Qmp, state: i32) -> Result<(), TemplateError> {
     Ok(())
 }
 
-/// Has a QEMU that waits for its state read it.
+/// Loads a saved state from descriptor `state` into a waiting QEMU.
 pub(super) async fn read(qmp: &Qmp, state: i32) -> Result<(), TemplateError> {
     qmp.execute(&MigrateIncoming { uri: format!("fd:{state}") }, PATIENCE).await?;
     moved(qmp).await
 }
 
-/// The memory stays in its file.
+/// Returns the capability that excludes file-backed guest memory from the migration stream.
 pub(super) fn without_memory() -> MigrateSetCapabilities {
     MigrateSetCapabilities {
         capabilities: vec![MigrationCapability { capability: "x-ignore-shared", state: true }],
@@ -248,12 +249,13 @@ async fn moved(qmp: &Qmp) -> Result<(), TemplateError> {
     }
 }
 
-/// The first digits of the id of the host's present boot.
+/// Returns the first digits of the host's boot ID.
 fn this_boot() -> String {
     host_boot().unwrap_or_default().chars().take(8).collect()
 }
 
-/// Removes what was left half-made, what is of another boot of this host, and what nobody uses. What runs has its files open.
+/// Deletes templates that are incomplete, unused or from an earlier host boot. Running forks are unaffected, because
+/// they hold their files open.
 fn sweep(templates: &Path) {
     let boot = this_boot();
     for entry in fs::read_dir(templates).into_iter().flatten().flatten() {
@@ -269,14 +271,14 @@ fn sweep(templates: &Path) {
     }
 }
 
-/// QEMU as it starts a template in `dir`, with this connected socket as its console.
+/// Returns the QEMU invocation that boots a template in `dir`. `console` is a connected socket.
 fn start(template: &Vm, dir: &Path, plugs: Vec<Plug>, console: i32) -> Result<Invocation, TemplateError> {
     let (console, start) = (Console::Connected(console), Start::Template(dir.join("memory")));
     let facts = Facts { vhost: has_vhost(), plugs, console, start };
     Ok(invocation(template, &facts).map_err(Box::new)?)
 }
 
-/// Ends with whoever waits for it.
+/// Kills QEMU on drop, so that cancelling a template's creation stops it.
 struct Making(Tethered);
 
 impl Drop for Making {
@@ -285,24 +287,24 @@ impl Drop for Making {
     }
 }
 
-/// Starts it, waits until its node waits, and saves it.
+/// Boots the template machine, waits until its node is ready for the snapshot, and saves it.
 async fn make(vm: &Vm, template: &Vm) -> Result<(), TemplateError> {
     let dir = template.dir.as_path();
-    let (mut console, theirs) = UnixStream::pair().at("make a template in", dir)?;
-    let theirs = theirs.into_std().at("make a template in", dir)?;
+    let (mut console, theirs) = UnixStream::pair().at("create a template in", dir)?;
+    let theirs = theirs.into_std().at("create a template in", dir)?;
     for (own, stand_in) in vm.drives.iter().zip(&template.drives).filter(|(own, stand_in)| own != stand_in) {
         let blank =
             File::create(&stand_in.path).and_then(|file| file.set_len(size(own).map_err(io::Error::other)?));
-        blank.at("make", &stand_in.path)?;
+        blank.at("create", &stand_in.path)?;
     }
-    // What an interface is plugged into decides what its driver may leave to the host.
+    // Use the same kind of netdev as the forks, because it determines which offloads the guest negotiates.
     let (mut keep, mut far_ends) = (vec![OwnedFd::from(theirs)], Vec::new());
     let console_end = keep[0].as_raw_fd();
     let mut plugs = Vec::new();
     for nic in &template.nics {
-        let (end, far_end) = std::os::unix::net::UnixStream::pair().at("make a template in", dir)?;
+        let (end, far_end) = std::os::unix::net::UnixStream::pair().at("create a template in", dir)?;
         far_ends.push(far_end);
-        let tap = nic.has_tap().then(links::open_idle_tap).transpose().at("make a tap for", dir)?;
+        let tap = nic.has_tap().then(links::open_idle_tap).transpose().at("create a tap for", dir)?;
         let number = tap.as_ref().map_or(end.as_raw_fd(), AsRawFd::as_raw_fd);
         plugs.push(if tap.is_some() { Plug::Tap(number) } else { Plug::Connected(number) });
         keep.push(tap.unwrap_or_else(|| end.into()));
@@ -313,13 +315,13 @@ async fn make(vm: &Vm, template: &Vm) -> Result<(), TemplateError> {
     let said = match timeout(patience, ready(&mut console)).await {
         Ok(Ok(())) => None,
         Ok(Err(said)) => Some(said),
-        Err(_) => Some(format!("it said nothing of it within {} s", patience.as_secs())),
+        Err(_) => Some(format!("timed out after {} s", patience.as_secs())),
     };
     if let Some(said) = said {
         let log = last_words(dir);
         let said: Vec<String> = [said, log].into_iter().filter(|text| !text.is_empty()).collect();
         return Err(TemplateError::NotReady(match said.is_empty() {
-            true => "it ended without a word; is the disk full?".to_owned(),
+            true => "QEMU exited without any output; check whether the disk is full".to_owned(),
             false => said.join("; "),
         }));
     }
@@ -338,10 +340,10 @@ async fn make(vm: &Vm, template: &Vm) -> Result<(), TemplateError> {
     Ok(())
 }
 
-/// What a node says that cannot go on, as those of images do that are older than templates.
+/// The console prefix of a node that cannot continue to boot. Nodes from images that predate templates print it.
 const RESCUE: &str = "rescue: ";
 
-/// Reads the console until the node says that it waits. The error is the end of what it said instead.
+/// Reads the console until the node reports that it is ready. On failure, returns the end of the console output.
 async fn ready(console: &mut UnixStream) -> Result<(), String> {
     let mut text = Vec::new();
     loop {
@@ -356,20 +358,20 @@ async fn ready(console: &mut UnixStream) -> Result<(), String> {
     }
 }
 
-/// Where QEMU writes a state to.
+/// The socket to which QEMU streams its state.
 pub(super) const SOCKET: &str = "state.sock";
-/// The file with a template's state.
+/// The file that holds a template's device state.
 const STATE: &str = "state";
 
-/// Has QEMU, which runs in this directory, write its state to a file there.
+/// Saves the state of the QEMU running in `dir` to the file `name` in that directory.
 pub(super) async fn save(qmp: &Qmp, dir: &Path, name: &str) -> Result<(), TemplateError> {
     let handle = File::open(dir).at("open", dir)?;
     let _ = fs::remove_file(dir.join(SOCKET));
-    // The socket's own path may be too long.
+    // Bind through /proc, because the full path may be too long for a socket address.
     let listener =
         UnixListener::bind(format!("/proc/self/fd/{}/{SOCKET}", handle.as_raw_fd())).at("listen in", dir)?;
     let path = dir.join(name);
-    // It has the machine's memory.
+    // The file can contain guest memory, so keep it private.
     let options = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
     let mut state = tokio::fs::File::from_std(options.at("write", &path)?);
     let write = async {

@@ -1,11 +1,11 @@
-//! Carries a link with faults: by the host's kernel where it can, else by a thread of ours.
+//! Applies faults to a link, using the host kernel's qdiscs where possible and a userspace thread otherwise.
 //!
 //! ```text
-//! without:  node ── device ── network's bridge
-//! with:     node ── device ── _b… ══ carrier ══ network's bridge
+//! without faults:  node ── device ── network's bridge
+//! with faults:     node ── device ── _b… ══ impairment ══ network's bridge
 //! ```
 //!
-//! `_b…` is a bridge for this device alone. The node's interface stays as it is, whatever the carrier.
+//! `_b…` is a helper bridge for that one device. The node's own interface is never changed.
 
 use super::{
     ferry::{self, Ferry},
@@ -21,26 +21,26 @@ use std::{fmt, io, os::fd::BorrowedFd};
 use stead_model::{MacAddress, faults::Faults};
 use stead_os::{CommandError, Program};
 
-/// First character of the names of helper links. Names of networks begin with a letter.
+/// The first character of helper link names. Network names start with a letter, so they cannot collide.
 pub const HELPER: char = '_';
-/// Hardware address of the helper bridges, which have no addresses of their own.
+/// The MAC address of the helper bridges, which have no IP addresses.
 const SILENT: MacAddress = MacAddress([0x02, 0xad, 0xff, 0, 0, 1]);
-/// Longest time in ms that a frame waits for a slow link, as in the switch.
+/// The maximum time a frame is queued on a rate-limited link, in milliseconds. The switch uses the same value.
 const RATE_QUEUE_MS: u32 = 200;
-/// Least burst of a limited link in bytes: one large segment.
+/// The minimum burst size of a rate-limited link in bytes, which fits one large segment.
 const LEAST_BURST: u64 = 64 << 10;
 
-/// What carries a wire with faults.
+/// The mechanism that applies a link's faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Carrier {
-    /// No carrier: the link is cut.
+    /// The link is disconnected in both directions.
     Nothing,
-    /// The host's kernel, which limits the rate (`tbf`).
+    /// The kernel's `tbf` qdisc, which only limits the rate.
     Rate,
-    /// The host's kernel, which does all of it (`netem`).
+    /// The kernel's `netem` qdisc.
     Kernel,
-    /// A thread of the cluster's network, by the switch's engine.
+    /// A thread in the network's supervisor that uses the switch's engine.
     Process,
 }
 
@@ -48,21 +48,21 @@ impl fmt::Display for Carrier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Nothing => "cut",
-            Self::Rate => "carried by this host's kernel (tbf)",
-            Self::Kernel => "carried by this host's kernel (netem)",
-            Self::Process => "carried by stead",
+            Self::Rate => "applied by the host's kernel (tbf)",
+            Self::Kernel => "applied by the host's kernel (netem)",
+            Self::Process => "applied by stead",
         })
     }
 }
 
-/// Why faults cannot be applied to a link.
+/// A failure to apply faults to a link.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CarrierError {
     #[error(transparent)]
     Link(#[from] LinkError),
     #[error(transparent)]
     Command(#[from] CommandError),
-    #[error("cannot carry {wire}")]
+    #[error("cannot apply faults to {wire}")]
     Ferry {
         wire: String,
         #[source]
@@ -70,7 +70,7 @@ pub(super) enum CarrierError {
     },
 }
 
-/// A link with faults. When this is dropped, [`restore`] has to follow.
+/// A link whose faults are in effect. After dropping it, call [`restore`] to reconnect the link.
 #[derive(Debug)]
 pub(super) struct Carried {
     pub(super) faults: WireFaults,
@@ -78,16 +78,16 @@ pub(super) struct Carried {
     ferry: Option<Ferry>,
 }
 
-/// Names of a device's helper links: its bridge, and the carrier's ends there and at the network.
+/// Returns the names of a device's helper links: its bridge, and the node-side and network-side ends of the impairment.
 pub(super) fn helpers(device: &str) -> [String; 3] {
     let rest = device.get(1..).unwrap_or_default();
     ['b', 'n', 'f'].map(|kind| format!("{HELPER}{kind}{rest}"))
 }
 
-/// Chooses the carrier for these faults.
+/// Chooses the cheapest backend that can apply these faults.
 pub(super) fn choose(faults: &WireFaults, has_netem: bool) -> Carrier {
     let only_rate = |f: &Faults| Faults { rate_bits: 0, ..*f }.is_none();
-    // netem reorders only delayed frames.
+    // netem can reorder only frames that it also delays.
     let by_netem = |f: &Faults| f.reorder_percent == 0.0;
     match faults {
         WireFaults { from: Faults { down: true, .. }, to: Faults { down: true, .. } } => Carrier::Nothing,
@@ -97,7 +97,7 @@ pub(super) fn choose(faults: &WireFaults, has_netem: bool) -> Carrier {
     }
 }
 
-/// Arguments of tc(8) that apply faults to the frames which leave by a link; `None` without faults.
+/// Returns the tc(8) arguments that apply faults to a link's outgoing frames, or `None` if there are no faults.
 fn discipline(link: &str, by: Carrier, faults: &Faults) -> Option<Vec<String>> {
     if faults.is_none() {
         return None;
@@ -135,7 +135,7 @@ fn set_disciplines(
     faults: &WireFaults,
 ) -> Result<(), CarrierError> {
     let [_, near, far] = helpers(&wire.device);
-    // Frames of the node leave by the near end, on their way to the network.
+    // Frames from the node leave through the near end on their way to the network.
     for (link, faults) in [(near, &faults.from), (far, &faults.to)] {
         let words = discipline(&link, by, faults).unwrap_or_else(|| {
             ["qdisc", "replace", "dev", &link, "root", "pfifo_fast"].map(str::to_owned).to_vec()
@@ -147,7 +147,7 @@ fn set_disciplines(
     Ok(())
 }
 
-/// Puts a carrier between a device and its network. Blocks.
+/// Inserts an impairment between a device and its network. Blocks.
 pub(super) fn carry(
     ns: BorrowedFd<'_>,
     wire: &Wire,
@@ -156,7 +156,7 @@ pub(super) fn carry(
 ) -> Result<Carried, CarrierError> {
     let [bridge, near, far] = helpers(&wire.device);
     let failed = |source| CarrierError::Ferry { wire: wire.name.clone(), source };
-    // An earlier carrier may be left over.
+    // Remove the helper links of any earlier impairment.
     netlink::with(Some(ns), async |links: Links| {
         links.delete(&near).await?;
         links.delete(&far).await?;
@@ -179,14 +179,14 @@ pub(super) fn carry(
             ferry = Some(Ferry::start(node, network, faults).map_err(failed)?);
         }
     }
-    // The device moves last: until now it had no faults.
+    // Move the device last, so that its traffic is undisturbed until the impairment is ready.
     netlink::with(Some(ns), async |links: Links| {
         if by != Carrier::Nothing {
             links.attach(&far, &wire.bridge, wire.mtu).await?;
         }
         match links.find(&wire.device).await? {
             Some(_) => links.attach(&wire.device, &bridge, wire.mtu).await,
-            // The machine does not run.
+            // The machine is not running.
             None => Ok(()),
         }
     })?;
@@ -194,7 +194,7 @@ pub(super) fn carry(
 }
 
 impl Carried {
-    /// Changes the faults without changing the carrier. Blocks.
+    /// Changes the faults while keeping the same backend. Blocks.
     pub(super) fn change(
         &mut self,
         ns: BorrowedFd<'_>,
@@ -211,8 +211,8 @@ impl Carried {
     }
 }
 
-/// Whether a wire still leads over its carrier. A machine may have started while the link got its faults, and a ferry may
-/// have failed. Blocks.
+/// Returns whether a link's traffic still passes through its impairment. It may not if the machine started while the
+/// faults were being applied, or if the userspace thread failed. Blocks.
 pub(super) fn is_carried(ns: BorrowedFd<'_>, wire: &Wire, by: Carrier) -> Result<bool, CarrierError> {
     let [bridge, _, far] = helpers(&wire.device);
     Ok(netlink::with(Some(ns), async |links: Links| {
@@ -225,7 +225,7 @@ pub(super) fn is_carried(ns: BorrowedFd<'_>, wire: &Wire, by: Carrier) -> Result
     })?)
 }
 
-/// Attaches a device to its network again, and removes the helper links. Idempotent. Blocks.
+/// Reattaches a device to its network and removes the helper links. Idempotent. Blocks.
 pub(super) fn restore(ns: BorrowedFd<'_>, wire: &Wire) -> Result<(), CarrierError> {
     Ok(netlink::with(Some(ns), async |links: Links| {
         let attach = async || match links.find(&wire.device).await?.and(links.find(&wire.bridge).await?) {
@@ -236,7 +236,7 @@ pub(super) fn restore(ns: BorrowedFd<'_>, wire: &Wire) -> Result<(), CarrierErro
         for helper in helpers(&wire.device) {
             links.delete(&helper).await?;
         }
-        // Its machine may have started meanwhile.
+        // Attach again in case the machine started in the meantime.
         attach().await
     })?)
 }

@@ -1,4 +1,4 @@
-//! Moves frames between two taps and applies faults to them, with the switch's engine.
+//! A userspace replacement for netem: forwards frames between two taps and applies faults with the switch's engine.
 
 use super::schedule::WireFaults;
 use crate::sys;
@@ -23,13 +23,13 @@ use stead_switch::{
     switch::{Direction, Machine, Switch},
 };
 
-/// Most frames that are read from one end before the other has its turn.
+/// The maximum number of frames read from one tap before switching to the other.
 const TURN: usize = 64;
-/// Ports of the node's end and of the network's end.
+/// The switch port numbers of the two taps.
 const NODE: usize = 0;
 const NETWORK: usize = 1;
 
-/// A thread that moves frames. Dropping this ends it.
+/// A thread that forwards frames. It stops when this value is dropped.
 #[derive(Debug)]
 pub(super) struct Ferry {
     orders: Sender<WireFaults>,
@@ -37,7 +37,7 @@ pub(super) struct Ferry {
 }
 
 impl Ferry {
-    /// Starts between two taps: the node's and the network's. Frames on them must have complete checksums.
+    /// Starts forwarding between the node-side and network-side taps. Their frames must have complete checksums.
     pub(super) fn start(node: OwnedFd, network: OwnedFd, faults: WireFaults) -> io::Result<Self> {
         for tap in [&node, &network] {
             fcntl_setfl(tap, OFlags::RDWR | OFlags::NONBLOCK)?;
@@ -47,18 +47,17 @@ impl Ferry {
         let ferry = Self { orders, bell: Arc::clone(&bell) };
         ferry.change(faults);
         let ends = [File::from(node), File::from(network)];
-        // With equal seeds, two links would lose the same frames.
+        // Use a different seed for each link, or all links would drop the same frames.
         let seed = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_nsec as u64;
-        thread::Builder::new().name("ferry".to_owned()).spawn(move || {
-            // It fails when the taps are gone, as with the cluster's namespace.
+        thread::Builder::new().name("netem".to_owned()).spawn(move || {
+            // Forwarding fails once the taps are deleted, for example with the cluster's namespace.
             let _ = carry(&ends, &bell, &taken, Switch::new(ends.len(), seed));
         })?;
         Ok(ferry)
     }
 
-    /// Changes the faults.
     pub(super) fn change(&self, faults: WireFaults) {
-        // If the thread has failed, the supervisor finds its taps missing and starts another.
+        // If the thread has failed, the supervisor notices the missing taps and starts a new one.
         let _ = self.orders.send(faults);
         self.ring();
     }
@@ -70,7 +69,7 @@ impl Ferry {
 
 impl Drop for Ferry {
     fn drop(&mut self) {
-        // The thread ends when it finds the channel closed.
+        // Closing the channel makes the thread exit.
         self.orders = channel().0;
         self.ring();
     }
@@ -119,7 +118,7 @@ fn carry(
     }
 }
 
-/// Waits for frames, orders, or the arrival of a delayed frame.
+/// Waits for a frame, a fault update, or the time at which a delayed frame is due.
 fn wait(ends: &[File; 2], bell: &OwnedFd, until: Option<Duration>) -> io::Result<()> {
     let time =
         |left: Duration| Timespec { tv_sec: left.as_secs() as i64, tv_nsec: i64::from(left.subsec_nanos()) };
@@ -137,12 +136,12 @@ fn wait(ends: &[File; 2], bell: &OwnedFd, until: Option<Duration>) -> io::Result
 
 fn change(switch: &mut Switch, faults: WireFaults, now: Duration) {
     for (direction, faults) in [(Direction::From, faults.from), (Direction::To, faults.to)] {
-        // `Lab::fault` has checked them.
+        // `Lab::fault` has already validated the faults.
         let _ = switch.change_faults(NODE, &[direction], &faults.into(), now);
     }
 }
 
-/// Opens a ferry's taps in the calling thread's network namespace.
+/// Opens both taps in the calling thread's network namespace.
 pub(super) fn taps(names: [&str; 2]) -> io::Result<[OwnedFd; 2]> {
     let [node, network] = names;
     Ok([sys::open_plain_tap(node)?, sys::open_plain_tap(network)?])
@@ -154,7 +153,7 @@ mod tests {
     use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
     use stead_model::faults::Faults;
 
-    /// Stands in for a tap: a socket that preserves frame boundaries.
+    /// Returns a socket pair that preserves frame boundaries, as a substitute for a tap.
     fn pair() -> (File, OwnedFd) {
         let flags = SocketFlags::CLOEXEC;
         let (ours, its) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).unwrap();
@@ -183,12 +182,12 @@ mod tests {
         cross(&mut network, &mut node, frame(2, 1, 2));
         let down = Faults { down: true, ..Faults::default() };
         ferry.change(WireFaults { from: down, to: Faults::default() });
-        // The thread reads orders before later frames.
+        // The thread applies updates before it reads later frames.
         node.write_all(&frame(1, 2, 3)).unwrap();
         cross(&mut network, &mut node, frame(2, 1, 4));
         ferry.change(WireFaults::default());
         cross(&mut node, &mut network, frame(1, 2, 5));
         drop(ferry);
-        assert_eq!(network.read(&mut [0; 100]).unwrap(), 0, "it has closed its ends");
+        assert_eq!(network.read(&mut [0; 100]).unwrap(), 0, "the thread did not close its sockets");
     }
 }

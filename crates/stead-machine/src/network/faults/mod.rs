@@ -1,7 +1,8 @@
-//! Faults of the links between machines and networks. `<dir>/faults.json` has the wanted ones, and `<dir>/wires.json` the present state.
+//! Injects faults into the links between machines and networks. `<dir>/faults.json` holds the desired faults, and
+//! `<dir>/wires.json` the applied ones.
 //!
-//! [`change`] writes the first file, signals the network's supervisor (SIGUSR1) and waits for the second. [`Wires`] is the supervisor's
-//! part. Does not own which links there are.
+//! [`change`] writes the first file, sends SIGUSR1 to the network's supervisor, and waits for it to update the second.
+//! [`FaultController`] is the supervisor's side. Callers decide which links exist.
 
 mod carrier;
 mod ferry;
@@ -29,19 +30,20 @@ use std::{
 use stead_model::format::{Format, Stored};
 use stead_os::{PathContext, chain};
 
-/// How long the supervisor may take to apply a change; usually it takes a few milliseconds.
+/// How long the supervisor may take to apply a change. It normally takes a few milliseconds.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Interval of checks of links with faults: a ferry may fail, and a machine may start while its link gets them.
+/// The interval for rechecking links with faults. A userspace thread may fail, or a machine may start while its faults
+/// are being applied.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Present state of a network's links.
+/// The faults currently applied to a network's links.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct WiresState {
-    /// Revision of the schedule that it reflects.
+    /// The schedule revision that this state reflects.
     pub revision: u64,
-    /// Whether all changes of that revision are done.
+    /// Whether that revision has been fully applied.
     pub is_settled: bool,
-    /// Links with faults.
+    /// The links that have faults.
     pub wires: Vec<WireState>,
 }
 
@@ -49,16 +51,14 @@ impl Stored for WiresState {
     const FORMAT: Format = Format::new("link state");
 }
 
-/// A link with faults.
+/// The applied state of one link with faults.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WireState {
-    /// The link.
     pub wire: Wire,
-    /// Its faults.
     pub faults: WireFaults,
-    /// Its carrier.
+    /// The backend that applies the faults.
     pub by: Carrier,
-    /// Why they could not be applied.
+    /// The error, if the faults could not be applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -67,7 +67,8 @@ fn wanted(dir: &Path) -> PathBuf {
     dir.join("faults.json")
 }
 
-/// Has a machine's device attached to its network, or, if its link has faults, to their carrier: no frame passes without them.
+/// Attaches a machine's device to its network or, if the link has faults, to its helper bridge, so that no frame
+/// bypasses the faults.
 pub(crate) async fn plug(
     links: &Links,
     device: &str,
@@ -75,40 +76,41 @@ pub(crate) async fn plug(
     attach: impl AsyncFn(&str) -> Result<(), LinkError>,
 ) -> Result<(), LinkError> {
     let [carrier, ..] = carrier::helpers(device);
-    // The faults may end meanwhile.
+    // The faults may be cleared concurrently, so fall back to the network.
     if links.find(&carrier).await?.is_some() && attach(&carrier).await.is_ok() {
         return Ok(());
     }
     attach(network).await
 }
 
-/// Time since this host's boot, also while it slept.
+/// Returns the time since the host booted, including time spent suspended.
 pub fn since_boot() -> Duration {
     let now = clock_gettime(ClockId::Boottime);
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
 }
 
-/// Wanted faults of a network's links.
+/// Reads the desired faults of a network's links.
 pub fn schedule(dir: &Path) -> Schedule {
     files::read_json(&wanted(dir)).unwrap_or_default()
 }
 
-/// The state that its supervisor wrote last.
+/// Reads the applied faults that the supervisor last reported.
 pub fn state(dir: &Path) -> WiresState {
     files::read_json(&dir.join("wires.json")).unwrap_or_default()
 }
 
-/// Changes the wanted faults, and waits until they are applied. Blocks.
+/// Modifies the desired faults and blocks until the supervisor has applied them.
 ///
 /// # Errors
-/// The network is not up, or its supervisor does not answer. Errors of single links are in the returned state.
+/// Fails if the network is not running or its supervisor does not respond. Errors for individual links are reported in
+/// the returned state.
 pub fn change(dir: &Path, change: impl FnOnce(&mut Schedule)) -> Result<WiresState, NetworkError> {
     let lock = dir.join("faults.lock");
     let _one_at_a_time = Lock::wait(&lock).at("lock", &lock)?;
     let Some(supervisor) = files::supervisor(dir).and_then(Pid::from_raw) else {
-        return Err(NetworkError::Reported("the cluster's network is not up".to_owned()));
+        return Err(NetworkError::Reported("the cluster's network is not running".to_owned()));
     };
-    // A supervisor of the first release does not write this file, and the signal would end it.
+    // A supervisor from the first release does not write this file, and SIGUSR1 would terminate it.
     if !dir.join("wires.json").exists() {
         return Err(NetworkError::NoFaults);
     }
@@ -125,42 +127,42 @@ pub fn change(dir: &Path, change: impl FnOnce(&mut Schedule)) -> Result<WiresSta
             return Ok(now);
         }
         if Instant::now() > deadline || !files::is_supervised(dir) {
-            return Err(NetworkError::Reported("the cluster's network does not take faults".to_owned()));
+            return Err(NetworkError::Reported("the network supervisor did not apply the faults".to_owned()));
         }
         thread::sleep(Duration::from_millis(1));
     }
 }
 
-/// The supervisor's view of a network's links with faults.
+/// Applies a network's fault schedule. Runs in the network's supervisor.
 #[derive(Debug)]
 pub(super) struct Wires {
     dir: PathBuf,
     netns: OwnedFd,
     carried: BTreeMap<Wire, Carried>,
-    /// Whether the host's kernel has netem and tbf; assumed until one fails.
+    /// Whether the host's kernel has netem and tbf. Both are assumed to work until they fail.
     has_netem: bool,
     has_tbf: bool,
     said: Option<WiresState>,
 }
 
 impl Wires {
-    /// Restores links that an earlier supervisor left with faults. Blocks.
+    /// Creates the controller and restores any links that an earlier supervisor left impaired. Blocks.
     pub(super) fn new(dir: PathBuf, netns: OwnedFd) -> Self {
         let left = state(&dir);
         for left in left.wires {
-            // The machine may be gone. Left-over helper links are removed when the link gets faults again.
+            // The machine may be gone. Any leftover helper links are removed the next time the link gets faults.
             let _ = carrier::restore(netns.as_fd(), &left.wire);
         }
         Self { dir, netns, carried: BTreeMap::new(), has_netem: true, has_tbf: true, said: None }
     }
 
-    /// Applies the faults that are due now. Returns when to look again; `None` if nothing is scheduled. Blocks.
+    /// Applies the faults that are due. Returns the time until the next check, or `None` if none is needed. Blocks.
     pub(super) fn converge(&mut self) -> Option<Duration> {
         let schedule = schedule(&self.dir);
         let now = since_boot();
         let (wrong, next) = schedule.at(now);
         let ends: Vec<Wire> = self.carried.keys().filter(|wire| !wrong.contains_key(wire)).cloned().collect();
-        // Written before links change, so that the next supervisor can restore them.
+        // Record the links before changing them, so that the next supervisor can restore them.
         let intended = wrong.iter().map(|(wire, faults)| self.said_of(wire, *faults, None));
         let leaving = ends.iter().map(|wire| self.said_of(wire, WireFaults::default(), None));
         let intent: Vec<WireState> = intended.chain(leaving).collect();
@@ -198,7 +200,7 @@ impl Wires {
         }
         self.carried.remove(wire);
         let carried = match carrier::carry(ns, wire, faults, by) {
-            // A kernel without netem, or a host without tc.
+            // The kernel lacks the qdisc, or tc is not installed.
             Err(carrier::CarrierError::Command(_)) if matches!(by, Carrier::Kernel | Carrier::Rate) => {
                 if by == Carrier::Kernel {
                     self.has_netem = false
@@ -227,7 +229,7 @@ impl Wires {
 
     fn tell(&mut self, state: WiresState) {
         if self.said.as_ref() != Some(&state) {
-            // `change` reports the missing answer.
+            // If this write fails, `change` times out and reports it.
             let _ = files::write_json(&self.dir.join("wires.json"), &state, Durability::Volatile);
             self.said = Some(state);
         }

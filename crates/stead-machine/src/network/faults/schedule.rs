@@ -1,38 +1,37 @@
-//! Wanted faults of links: standing ones, and a timeline. Computes which apply at a time.
+//! The desired faults of a network's links, both persistent and timed, and which of them apply at a given time.
 
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, time::Duration};
 use stead_model::faults::Faults;
 use stead_model::format::{Format, Stored};
 
-/// The host's end of a link between a machine and a network.
+/// The host side of a link between a machine and a network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Wire {
-    /// Name for people: `node1:eth1`.
+    /// The display name, such as `node1:eth1`.
     pub name: String,
-    /// Interface in the cluster's network namespace.
+    /// The interface name in the cluster's network namespace.
     pub device: String,
-    /// Bridge that it is on without faults.
+    /// The bridge that the interface is attached to when it has no faults.
     pub bridge: String,
-    /// MTU.
     pub mtu: u16,
 }
 
-/// Faults of a link by direction.
+/// A link's faults in each direction.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WireFaults {
-    /// Faults of frames that the node sends.
+    /// Faults applied to frames that the node sends.
     #[serde(default)]
     pub from: Faults,
-    /// Faults of frames that it receives.
+    /// Faults applied to frames that the node receives.
     #[serde(default)]
     pub to: Faults,
 }
 
 impl WireFaults {
-    /// Whether neither direction has faults.
+    /// Returns whether neither direction has faults.
     pub fn is_none(&self) -> bool {
         self.from.is_none() && self.to.is_none()
     }
@@ -42,26 +41,24 @@ impl WireFaults {
     }
 }
 
-/// Faults on the timeline.
+/// A fault that is scheduled on the timeline.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Timed {
-    /// The link.
     pub wire: Wire,
-    /// The faults.
     pub faults: WireFaults,
-    /// Beginning, in microseconds from the timeline's start.
+    /// The start time, in microseconds from the start of the timeline.
     pub at_us: u64,
-    /// Duration in microseconds; unlimited if absent.
+    /// The duration in microseconds, or `None` for no end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lasts_us: Option<u64>,
-    /// Period in microseconds, longer than the duration; once if absent.
+    /// The repeat period in microseconds, which must exceed the duration. `None` means the fault occurs once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every_us: Option<u64>,
 }
 
 impl Timed {
-    /// Whether the faults apply at a time of the timeline, and when that changes.
+    /// Returns whether the fault is active at `now_us` on the timeline, and when that next changes.
     fn at(&self, now_us: u64) -> (bool, Option<u64>) {
         let Some(since) = now_us.checked_sub(self.at_us) else { return (false, Some(self.at_us)) };
         let Some(lasts) = self.lasts_us else { return (true, None) };
@@ -77,19 +74,19 @@ impl Timed {
     }
 }
 
-/// Wanted faults of a network's links.
+/// The desired faults of a network's links.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Schedule {
-    /// Grows with each change, so that callers can wait until theirs is applied.
+    /// Incremented on each change, so that a caller can wait for its own change to be applied.
     pub revision: u64,
-    /// Faults that last until they are ended.
+    /// Faults that stay in effect until they are cleared.
     #[serde(default)]
     pub standing: Vec<(Wire, WireFaults)>,
-    /// Faults with a beginning and an end.
+    /// Faults that start and end at scheduled times.
     #[serde(default)]
     pub timeline: Vec<Timed>,
-    /// Start of the timeline in microseconds since this host's boot; if absent, it does not run.
+    /// The start of the timeline, in microseconds since the host booted. `None` means the timeline is not running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub began_us: Option<u64>,
 }
@@ -99,7 +96,7 @@ impl Stored for Schedule {
 }
 
 impl Schedule {
-    /// Faults by link at a time since this host's boot, and when they change next.
+    /// Returns the active faults of each link at `now` (time since boot), and when they next change.
     pub fn at(&self, now: Duration) -> (BTreeMap<Wire, WireFaults>, Option<Duration>) {
         let now_us = now.as_micros() as u64;
         let mut wrong: BTreeMap<Wire, WireFaults> = self.standing.iter().cloned().collect();
@@ -119,7 +116,7 @@ impl Schedule {
         (wrong, next)
     }
 
-    /// Replaces the standing faults of a link.
+    /// Replaces a link's persistent faults.
     pub fn set(&mut self, wire: Wire, faults: WireFaults) {
         self.standing.retain(|(other, _)| other.device != wire.device);
         if !faults.is_none() {
@@ -127,7 +124,7 @@ impl Schedule {
         }
     }
 
-    /// The standing faults of a link.
+    /// Returns a link's persistent faults.
     pub fn standing(&self, wire: &Wire) -> WireFaults {
         self.standing
             .iter()
@@ -162,7 +159,7 @@ mod tests {
             every_us: every.map(|n| n * 1_000_000),
         };
         let mut schedule = Schedule { timeline: vec![timed(10, Some(5), Some(20))], ..Schedule::default() };
-        assert_eq!(schedule.at(s(12)), (BTreeMap::new(), None), "it has not begun");
+        assert_eq!(schedule.at(s(12)), (BTreeMap::new(), None), "the timeline has not started");
         schedule.began_us = Some(100_000_000);
         let seen = |schedule: &Schedule, at: u64| {
             let (wrong, next) = schedule.at(s(at));
@@ -177,7 +174,7 @@ mod tests {
         ] {
             assert_eq!(seen(&schedule, at), want, "at {at} s");
         }
-        // Where both have the same fault, the timeline's value applies.
+        // The timeline overrides a persistent fault of the same kind.
         schedule.set(wire(1), faults(3));
         schedule.set(wire(2), faults(3));
         assert_eq!(schedule.at(s(110)).0, BTreeMap::from([(wire(1), faults(7)), (wire(2), faults(3))]));
@@ -189,7 +186,7 @@ mod tests {
     }
 
     proptest! {
-        /// Faults change only at announced times.
+        /// The active faults never change before the reported next change.
         #[test]
         fn changes_are_announced(
             timeline in proptest::collection::vec((0u8..3, 0u64..40, proptest::option::of(1u64..9), proptest::option::of(1u64..9)), 0..6),

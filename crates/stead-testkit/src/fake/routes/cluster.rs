@@ -1,4 +1,4 @@
-//! Members, groups, resources, pools.
+//! Routes for cluster members, groups, resources and storage pools.
 
 use super::{
     Asked, Reply, begin, done, listed,
@@ -27,7 +27,7 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
             let pool = world.pool();
             listed(asked.recursion(), std::iter::once(("/1.0/storage-pools/default".into(), Some(pool))))
         }
-        // LXD 5.0 fails to make an ETag of a pool.
+        // LXD 5.0 does not return an ETag for a pool.
         ("GET", ["storage-pools", "default"]) if world.dialect == Dialect::Lxd => Reply::Done(world.pool()),
         ("GET", ["storage-pools", name]) => {
             tagged((*name == "default").then(|| world.pool()), writable::POOL, "Storage pool not found")
@@ -39,7 +39,7 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
             let here = |v: &serde_json::Value| asked.all_projects() || v["project"] == asked.project();
             Reply::Done(world.volumes().into_iter().filter(here).collect())
         }
-        // As of a driver that does not measure.
+        // Imitate a storage driver that does not report usage.
         ("GET", ["storage-pools", "default", "volumes", _, _, "state"]) => {
             Reply::Done(json!({ "usage": null }))
         }
@@ -169,7 +169,7 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
         ("GET", ["cluster", "groups", name]) => {
             tagged(world.group(name), writable::GROUP, "Cluster_group not found")
         }
-        // The ETag is ignored, as by the servers.
+        // Ignore the ETag, as the servers do.
         ("PUT", ["cluster", "groups", name]) => {
             let Some(old) = world.groups.get(*name).map(|g| g.members.clone()) else {
                 return refuse(404, "Cluster_group not found");

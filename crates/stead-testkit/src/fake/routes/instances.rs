@@ -1,4 +1,4 @@
-//! Instances: listing, creating, changing, state, snapshots.
+//! Routes for instances, their state and their snapshots.
 
 use super::{
     Asked, Reply, begin, images,
@@ -55,7 +55,7 @@ fn list(world: &World, asked: &Asked) -> Reply {
     Reply::Done(found.into())
 }
 
-/// `key eq value`, joined by `and`: the part of the servers' filter language that Stead uses.
+/// Evaluates `key eq value` clauses joined by `and`, the subset of the servers' filter language that Stead uses.
 fn fits(filter: &str, name: &str, instance: &Instance) -> bool {
     filter.split(" and ").all(|clause| {
         let mut words = clause.split_whitespace();
@@ -113,7 +113,7 @@ fn create(shared: &Arc<Shared>, asked: &Asked, project: &str) -> Reply {
             let Some(fingerprint) = images::found(world, home, prefix) else {
                 let alias = source["alias"].as_str();
                 return match alias {
-                    // As the servers answer.
+                    // This is the real servers' response.
                     Some(_) => refuse(500, "No fingerprint prefix specified for the image"),
                     None => refuse(404, format!("Image {prefix:?} not found")),
                 };
@@ -152,11 +152,11 @@ fn create(shared: &Arc<Shared>, asked: &Asked, project: &str) -> Reply {
             if there && !refresh {
                 return Err(format!("Failed creating instance record: Instance {new_name:?} already exists"));
             }
-            // A copy that exists keeps its settings.
+            // Refreshing an existing copy keeps its settings.
             let existing = world.projects.get_mut(&owner).and_then(|p| p.instances.get_mut(&new_name));
             if let (Some(copy), Some((original, without_snapshots))) = (existing, &copied) {
                 copy.usage = original.usage;
-                // Those that the source does not send are deleted.
+                // Snapshots that the source does not send are deleted.
                 copy.snapshots =
                     if *without_snapshots { BTreeMap::new() } else { original.snapshots.clone() };
                 copy.config.insert(TEMPLATE.into(), "copy".into());
@@ -196,7 +196,7 @@ fn create(shared: &Arc<Shared>, asked: &Asked, project: &str) -> Reply {
     )
 }
 
-/// Changes an instance at the end of an operation.
+/// Returns an operation effect that modifies one instance.
 fn change(
     project: &str,
     name: &str,
@@ -253,7 +253,7 @@ fn one(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, rest: &[&
             if asked.method == "PATCH" {
                 let mut inner = shared.lock();
                 let patched = change(project, name, move |i| {
-                    // As on the servers, a missing description empties it.
+                    // As on the real servers, omitting the description clears it.
                     i.description = body["description"].as_str().unwrap_or_default().to_owned();
                     i.config.extend(config_of(&body));
                     i.devices.extend(devices_of(&body));

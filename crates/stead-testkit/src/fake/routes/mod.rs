@@ -1,4 +1,5 @@
-//! The answers of each path. Messages and codes are those of Incus 6.0.4 where a client could depend on them.
+//! Routes requests to their handlers. Messages and status codes match Incus 6.0.4 wherever a client could depend on
+//! them.
 
 mod cluster;
 mod images;
@@ -19,18 +20,18 @@ use stead_incus::{Dialect, Feature};
 /// A parsed request.
 pub(super) struct Asked {
     pub method: String,
-    /// Segments of the path, without `1.0`, decoded.
+    /// The percent-decoded path segments after `/1.0`.
     pub segments: Vec<String>,
     pub query: BTreeMap<String, String>,
     pub body: Value,
     pub raw: Bytes,
     if_match: Option<String>,
     pub properties: Option<String>,
-    /// Of a multipart body.
+    /// The boundary of a multipart body.
     pub boundary: Option<String>,
 }
 
-/// An answer, not yet written.
+/// A response that has not been serialized yet.
 pub(super) enum Reply {
     Done(Value),
     Tagged(Value, String),
@@ -76,7 +77,7 @@ impl Asked {
     pub fn text(&self, key: &str) -> String {
         self.body[key].as_str().unwrap_or_default().to_owned()
     }
-    /// Refuses with 412 unless the client's ETag matches the object.
+    /// Returns a 412 response unless the request's `If-Match` header matches the object's ETag.
     pub fn fits(&self, object: &Value, keys: &[&str]) -> Result<(), Reply> {
         let now = etag(object, keys);
         match &self.if_match {
@@ -88,7 +89,7 @@ impl Asked {
     }
 }
 
-/// The changeable keys of each kind of object, of which ETags are made.
+/// The writable keys of each kind of object, from which ETags are computed.
 pub(super) mod writable {
     pub const INSTANCE: &[&str] =
         &["architecture", "config", "devices", "ephemeral", "profiles", "stateful", "description"];
@@ -103,7 +104,7 @@ pub(super) mod writable {
     pub const SERVER: &[&str] = &["config"];
 }
 
-/// Whether the version in Debian has this extension; the fake's default.
+/// Returns whether Debian's version of the engine has this feature. These are the fake's defaults.
 pub(super) fn debian_has(dialect: Dialect, feature: Feature) -> bool {
     match dialect {
         Dialect::Incus => !matches!(feature, Feature::RefreshMigration),
@@ -125,7 +126,7 @@ pub(super) fn debian_has(dialect: Dialect, feature: Feature) -> bool {
 
 pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked) -> Reply {
     let segments: Vec<&str> = asked.segments.iter().map(String::as_str).collect();
-    // A missing project is reported before anything else, except where the list is empty instead.
+    // A missing project is reported before any other error, except by routes that return an empty list.
     match (asked.method.as_str(), segments.as_slice()) {
         (_, ["events"]) => Reply::Events {
             kinds: asked
@@ -231,7 +232,7 @@ pub(super) fn done() -> Reply {
 pub(super) fn refuse(code: u16, message: impl Into<String>) -> Reply {
     Reply::Refused(code, message.into())
 }
-/// An object with its ETag, or 404 with this message.
+/// Responds with an object and its ETag, or with 404 and the message `missing`.
 pub(super) fn tagged(object: Option<Value>, keys: &[&str], missing: &str) -> Reply {
     match object {
         Some(object) => {
@@ -241,7 +242,7 @@ pub(super) fn tagged(object: Option<Value>, keys: &[&str], missing: &str) -> Rep
         None => refuse(404, missing),
     }
 }
-/// A list of objects, or of their paths.
+/// Responds with a list of paths or, with recursion, of objects.
 pub(super) fn listed(recursion: u8, objects: impl Iterator<Item = (String, Option<Value>)>) -> Reply {
     if recursion == 0 {
         return Reply::Done(objects.map(|(path, _)| Value::from(path)).collect());

@@ -1,4 +1,4 @@
-//! Moves of instances, evacuation and restoration of members.
+//! Routes that move instances and that evacuate and restore members.
 
 use super::{Asked, Reply, begin, on_instance, refuse};
 use crate::fake::{
@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use stead_incus::Dialect;
 
-/// The servers' key for the member that an evacuated instance came from.
+/// The config key in which the servers record an evacuated instance's original member.
 const ORIGIN: &str = "volatile.evacuate.origin";
 
-/// A member by name, or the emptiest of `@group`.
+/// Resolves a target to a member: either by name, or the emptiest member of an `@group`.
 pub(super) fn resolve(world: &World, target: &str) -> Result<String, Reply> {
     if let Some(group) = target.strip_prefix('@') {
         if !world.groups.contains_key(group) {
@@ -30,7 +30,7 @@ pub(super) fn resolve(world: &World, target: &str) -> Result<String, Reply> {
     }
 }
 
-/// `POST /1.0/instances/NAME` with `migration`.
+/// Handles `POST /1.0/instances/NAME` with `migration` set.
 pub(super) fn relocate(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str) -> Reply {
     let inner = shared.lock();
     let world = &inner.world;
@@ -97,7 +97,7 @@ pub(super) fn relocate(shared: &Arc<Shared>, asked: &Asked, project: &str, name:
                     return Err("Instance move to destination failed: Error transferring instance data: Failed creating \
                         instance on target: Volume exists in database but not on storage".into());
                 }
-                // LXD copies to another name, deletes the original, and then fails to rename.
+                // LXD copies to a temporary name, deletes the original, and then fails to rename the copy.
                 Some(VolumeKind::Hidden) if world.dialect == Dialect::Lxd => {
                     let p = world.projects.entry(project.clone()).or_default();
                     let Some(mut instance) = p.instances.remove(&name) else {
@@ -137,7 +137,7 @@ pub(super) fn relocate(shared: &Arc<Shared>, asked: &Asked, project: &str, name:
     )
 }
 
-/// Moves a member's instances away; running ones are restarted elsewhere.
+/// Moves a member's instances to other members, or stops them if none is available.
 pub(super) fn evacuate(world: &mut World, member: &str, mode: &str) -> Result<Value, String> {
     if world.members.get(member).is_some_and(|m| m.status == "Evacuated") {
         return Err("Cluster member is already evacuated".into());
@@ -166,7 +166,7 @@ pub(super) fn evacuate(world: &mut World, member: &str, mode: &str) -> Result<Va
     Ok(json!({}))
 }
 
-/// Brings a member's instances back.
+/// Moves evacuated instances back to their original member.
 pub(super) fn restore(world: &mut World, member: &str) -> Result<Value, String> {
     match world.members.get_mut(member) {
         Some(m) if m.status == "Evacuated" => m.status = "Online",

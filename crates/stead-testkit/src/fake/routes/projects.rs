@@ -1,4 +1,4 @@
-//! Projects, profiles, and the single network.
+//! Routes for projects, profiles and the fake's only network.
 
 use super::{Asked, Reply, done, listed, refuse, tagged, writable};
 use crate::fake::{
