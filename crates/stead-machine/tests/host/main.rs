@@ -1,7 +1,8 @@
-//! Machines and networks on this host's kernel, with the real tools. Needs root.
+//! Tests machines and networks on this host's kernel with the real tools. Requires root.
 //!
-//! This program is its own `stead`: started with `machine supervise FILE` or `network run FILE` it is the supervisor under
-//! test, so it has a `main` of its own, which otherwise does as cargo's harness. Called `firecracker`, it is that.
+//! The test binary also acts as `stead`: with the arguments `machine supervise FILE` or `network run FILE`, it runs the
+//! supervisor under test. When invoked as `firecracker`, it runs the fake Firecracker. Otherwise it behaves like
+//! cargo's test harness.
 
 mod firecracker;
 mod machine;
@@ -30,7 +31,7 @@ fn main() -> ExitCode {
         _ => {}
     }
     let mut arguments = Arguments::from_args();
-    // One after the other unless asked otherwise, as their needs are the host's.
+    // Run one test at a time by default, because they share the host's resources.
     arguments.test_threads.get_or_insert(1);
     let tests = network::TESTS.iter().chain(machine::TESTS).chain(vm::TESTS).chain(firecracker::TESTS);
     let trials = tests.map(trial).collect();
