@@ -1,10 +1,10 @@
-//! Packs the relocations of `stead-node` (DT_RELR), which saves 0.4 of 8 MiB in every initrd and machine.
+//! Packs the relocations of `stead-node` (DT_RELR), which saves 0.4 MiB in every initrd and machine.
 //!
-//! A static binary applies relocations itself, before `main`, by its C library: glibc supports this from 2.36.
+//! In a static binary the C library applies relocations before `main`. glibc supports the packed format from 2.36.
 
 use std::{env, process::Command};
 
-/// The first glibc that applies packed relocations.
+/// The first glibc version that supports packed relocations.
 const GLIBC: (u32, u32) = (2, 36);
 
 fn main() {
@@ -15,7 +15,7 @@ fn main() {
     }
 }
 
-/// The version of this machine's C library, if that is glibc.
+/// Returns the build host's glibc version, or `None` if it uses another C library.
 fn glibc() -> Option<(u32, u32)> {
     let output = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;

@@ -1,8 +1,8 @@
-//! Runs the engine manager beside an engine and obeys lines on stdin, each answered by a line of JSON on stdout.
+//! Runs the engine manager without the rest of a node, for tests on real engines and for manual debugging.
 //!
-//! `engine-driver NODE ENGINE-SPEC-JSON`; lines are `status`, `join-token MEMBER`, `join TOKEN`, `access
-//! ACCESS-REQUEST-JSON`, `remove MEMBER`, `remove-force MEMBER`, `instances`. For tests on real engines, and for
-//! inspecting an engine by hand without the rest of a node.
+//! Usage: `engine-driver NODE ENGINE-SPEC-JSON`. It reads one command per line from stdin and prints one line of JSON
+//! for each. The commands are `status`, `join-token MEMBER`, `join TOKEN`, `access ACCESS-REQUEST-JSON`, `remove
+//! MEMBER`, `remove-force MEMBER` and `instances`.
 
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ async fn main() -> Result<(), Failure> {
         Reaper::start(false)?,
     );
     let spec: EngineSpec = serde_json::from_str(&spec)?;
-    let engine = engine::of(spec, &node, &handle).ok_or("the spec names no engine")?;
+    let engine = engine::of(spec, &node, &handle).ok_or("the spec does not select an engine")?;
     Arc::clone(&engine).prepare().await;
     let services = Supervisor::start(Vec::new(), &handle, &Tree::default());
     let running = tokio::spawn(Arc::clone(&engine).settle(services));
@@ -95,6 +95,6 @@ async fn obey(engine: &dyn Engine, line: &str) -> Result<Value, Failure> {
         "remove" => engine.remove(&remove(false)?).await.map(|()| Value::Null)?,
         "remove-force" => engine.remove(&remove(true)?).await.map(|()| Value::Null)?,
         "instances" => serde_json::to_value(engine.workloads().await?)?,
-        other => return Err(format!("unknown verb {other:?}").into()),
+        other => return Err(format!("unknown command {other:?}").into()),
     })
 }

@@ -1,8 +1,8 @@
-//! Runs blocking work: mounts (which may replay a journal), looks at devices, files synced to a disk. The node's only
-//! async thread answers the agent API meanwhile.
+//! Runs blocking work, such as mounts, device probes and fsync, off the node's only async thread so that the agent API
+//! stays responsive.
 //!
-//! Each piece of work gets its own thread. The runtime's pool is not used: it cannot be shut down while a mount hangs
-//! on a dead disk, and panics when no thread can be created.
+//! Each job gets its own thread. Tokio's blocking pool is unsuitable: it cannot shut down while a mount hangs on a dead
+//! disk, and it panics when it cannot create a thread.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
@@ -11,8 +11,8 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// Runs `work` on its own thread and returns its result. A panic is passed to the caller. If no thread can be created,
-/// the work runs here: late answers are better than none. Work whose caller has gone is still finished.
+/// Runs `work` on a new thread and returns its result. A panic propagates to the caller, and the work finishes even if
+/// the caller is dropped. If no thread can be created, the work runs on the current thread instead.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let (give, made) = oneshot::channel();
     let work = Arc::new(Mutex::new(Some(work)));
@@ -30,7 +30,7 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     match made.await {
         Ok(Ok(value)) => value,
         Ok(Err(panic)) => resume_unwind(panic),
-        // Unreachable: the thread always sends a result before it ends.
+        // Unreachable: the thread always sends a result before it exits.
         Err(_) => std::future::pending().await,
     }
 }
@@ -48,7 +48,7 @@ mod tests {
     async fn others_go_on_while_it_blocks() {
         let (release, held) = mpsc::channel::<u32>();
         let work = blocking(move || held.recv().unwrap());
-        // On a runtime with one thread, this is only reached while the work blocks elsewhere.
+        // On a single-threaded runtime, this only runs if the work blocks on another thread.
         let others = async { release.send(7).unwrap() };
         assert_eq!(tokio::join!(work, others).0, 7);
     }

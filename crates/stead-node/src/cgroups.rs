@@ -1,6 +1,6 @@
-//! Control groups: the hierarchies, a group for each service, and killing everything in one.
+//! Detects the cgroup hierarchies, creates a cgroup for each service, and kills a cgroup's processes.
 //!
-//! Owns names and files below `/sys/fs/cgroup`. [`crate::boot`] plans the mounts there from the [`Layout`] read here.
+//! The boot plan mounts the hierarchies under `/sys/fs/cgroup`, based on the [`Layout`] detected here.
 
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
@@ -17,25 +17,26 @@ use stead_os::{
     mountinfo::Mount,
 };
 
-/// Where cgroups are mounted in every node.
+/// Mount point of the cgroup hierarchies in every node.
 pub const ROOT: &str = "/sys/fs/cgroup";
 
-/// The hierarchies of a kernel.
+/// The cgroup hierarchies that a kernel provides.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Layout {
-    /// Version 1 hierarchies: controllers mounted together, or `name=systemd`.
+    /// The v1 hierarchies. Each is a list of co-mounted controllers, or `name=systemd`.
     pub v1: Vec<Vec<String>>,
-    /// Whether the kernel has version 2.
+    /// Whether cgroup v2 is available.
     pub v2: bool,
 }
 
 impl Layout {
-    /// The layout of a VM: version 2 only.
+    /// Returns the layout used in a VM: cgroup v2 only.
     pub fn unified() -> Self {
         Self { v1: Vec::new(), v2: true }
     }
 
-    /// That of this process's host. In a system container nothing is mounted before its init does so.
+    /// Detects the host's layout from its mounts. Falls back to /proc/self/cgroup in a system container, where nothing
+    /// is mounted yet.
     pub fn of_host(mounts: &[Mount]) -> Self {
         match Self::from_mounts(mounts) {
             none if none == Self::default() => {
@@ -45,12 +46,12 @@ impl Layout {
         }
     }
 
-    /// From the host's mounts. A version 1 hierarchy counts once, however often it is mounted.
+    /// Builds the layout from mounts. A v1 hierarchy that is mounted several times counts once.
     fn from_mounts(mounts: &[Mount]) -> Self {
         Self::of(hierarchies(mounts).into_iter().map(|hierarchy| hierarchy.version))
     }
 
-    /// From the lines `NUMBER:CONTROLLERS:GROUP` of a process (cgroups(7)).
+    /// Builds the layout from `ID:CONTROLLERS:PATH` lines; see cgroups(7).
     fn from_memberships(text: &str) -> Self {
         let version = |controllers: &str| match controllers {
             "" => Version::V2,
@@ -73,43 +74,42 @@ impl Layout {
         layout
     }
 
-    /// Folder below [`ROOT`] of a version 1 hierarchy: its controllers with commas, or the name.
+    /// Returns a v1 hierarchy's directory under [`ROOT`]: its comma-separated controllers, or its name.
     pub fn folder(group: &[String]) -> String {
         group.iter().map(|o| o.strip_prefix("name=").unwrap_or(o)).collect::<Vec<_>>().join(",")
     }
 
-    /// Folder of version 2: [`ROOT`] itself when it is alone.
+    /// Returns the v2 hierarchy's directory under [`ROOT`], which is empty if there is no v1 hierarchy.
     pub fn unified_folder(&self) -> Option<&'static str> {
         self.v2.then_some(if self.v1.is_empty() { "" } else { "unified" })
     }
 }
 
-/// The named hierarchy in which systemd (and liblxc for it) keep processes.
+/// The named hierarchy in which systemd and liblxc track processes.
 const SYSTEMD: &str = "name=systemd";
 
-/// Lets everything frozen in this node go on: what is frozen by version 1 can be neither stopped nor killed.
+/// Thaws all frozen cgroups in the node. A process frozen by the v1 freezer cannot be stopped or killed.
 pub fn thaw(mounts: &[Mount]) {
     let freezes = |h: &Hierarchy| h.root.starts_with(ROOT) && h.has_v1("freezer");
     hierarchies(mounts).iter().filter(|h| freezes(h)).for_each(|h| thaw_below(&h.root));
 }
 
-/// Controllers without groups for services: a cpuset refuses processes before it is configured, net_prio needs
-/// configuration.
+/// Controllers in which services get no cgroup. Both need configuration first, and an unconfigured cpuset rejects
+/// processes.
 const WITHOUT_SERVICES: [&str; 2] = ["cpuset", "net_prio"];
 
-/// The node's hierarchies, ready to take groups.
+/// The node's cgroup hierarchies, prepared for creating service cgroups.
 #[derive(Debug, Clone, Default)]
 pub struct Tree {
-    /// Roots of the hierarchies in which services get groups; the first one lists all processes of a group.
+    /// Roots of the hierarchies in which services get cgroups. The first is used to list a cgroup's processes.
     roots: Vec<PathBuf>,
 }
 
 impl Tree {
-    /// Uses the hierarchies mounted below [`ROOT`], and prepares version 2 for groups: processes of the root move to
-    /// `init.scope` (a name that liblxc strips), then every controller is enabled.
+    /// Prepares the hierarchies mounted under [`ROOT`]. For v2, it moves the root's processes to `init.scope`, a name
+    /// that liblxc strips, and enables all controllers.
     ///
-    /// # Errors
-    /// The failure, beside the tree as far as it could be prepared.
+    /// The tree is returned even on error, prepared as far as possible.
     pub fn prepare(mounts: &[Mount]) -> (Self, Option<PathError>) {
         let ours: Vec<Mount> = mounts.iter().filter(|m| m.at.starts_with(ROOT)).cloned().collect();
         let mut error = None;
@@ -127,10 +127,7 @@ impl Tree {
         (Self { roots }, error)
     }
 
-    /// Makes the group `name` in every hierarchy.
-    ///
-    /// # Errors
-    /// A folder cannot be made.
+    /// Creates the cgroup `name` in every hierarchy.
     pub fn group(&self, name: &str) -> Result<Group, PathError> {
         let mut folders = Vec::with_capacity(self.roots.len());
         for root in &self.roots {
@@ -145,11 +142,11 @@ impl Tree {
 fn make_folders(root: &Path, name: &str) -> Result<(), PathError> {
     let mut path = root.to_owned();
     for part in name.split('/') {
-        // In version 2 a group has the controllers that its parent enables.
+        // In cgroup v2, a cgroup only has the controllers that its parent enables.
         hand_down(&path, |_| true);
         path.push(part);
         match fs::create_dir(&path) {
-            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e).at("make cgroup", &path),
+            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e).at("create cgroup", &path),
             _ => {}
         }
     }
@@ -162,24 +159,24 @@ fn delegate(root: &Path) -> Result<(), PathError> {
     Ok(())
 }
 
-/// One group in every hierarchy.
+/// A cgroup that exists under the same name in every hierarchy.
 #[derive(Debug, Clone, Default)]
 pub struct Group {
     folders: Vec<PathBuf>,
 }
 
 impl Group {
-    /// The way in for a process.
+    /// Returns the handle through which a new process joins this cgroup.
     pub fn entrance(&self) -> Entrance {
         Entrance::where_possible(&self.folders)
     }
 
-    /// Processes in the group and below it.
+    /// Returns the processes in the cgroup and its descendants.
     pub fn processes(&self) -> Vec<Pid> {
         self.folders.first().map(|folder| processes_below(folder)).unwrap_or_default()
     }
 
-    /// Kills everything in the group and below it.
+    /// Kills all processes in the cgroup and its descendants.
     pub fn kill(&self) {
         if let Some(folder) = self.folders.first() {
             signal_below(folder, Signal::KILL);

@@ -1,7 +1,7 @@
-//! How a bare machine that was booted over the network gets its spec: it asks `stead serve`, once, and keeps the answer on its disk.
+//! Fetches the node spec of a netbooted bare-metal machine from `stead serve` and stores it on the data disk.
 //!
-//! What comes with the kernel comes by plain HTTP, and everybody on that network may read it. The spec has keys: it comes by TLS, for a
-//! token that works once. docs/metal.md says what that does and does not protect from.
+//! The kernel and initrd arrive over plain HTTP, which anyone on the network can read. The spec contains keys, so it is
+//! fetched over TLS with a one-time token. docs/metal.md describes the threat model.
 
 use crate::{
     blocking::blocking,
@@ -31,16 +31,15 @@ use stead_os::mountinfo::Mount;
 use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 
-/// Name of the interface while it asks.
+/// Name of the interface used for the request.
 const INTERFACE: &str = "eth0";
-/// How long the server is tried: a switch may forward nothing for half a minute after a link has come up.
+/// How long to keep retrying. A switch port may not forward for half a minute after the link comes up.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// Time limit of one try.
 const TRY: Duration = Duration::from_secs(10);
-/// Pause between two.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Gets the spec of a bare-metal machine that has none, then selects its data disk. A failure is recorded in `state`.
+/// Fetches the spec of a bare-metal machine that has none, then selects its data disk. Failures are recorded in
+/// `state`.
 pub async fn settle(state: &mut BootState, reaper: &Reaper) {
     let Some(bare) = state.bare.clone() else { return };
     let mut scanner = Scanner::new();
@@ -49,14 +48,15 @@ pub async fn settle(state: &mut BootState, reaper: &Reaper) {
         match obtain(state, &ticket, lease, &mut scanner, reaper).await {
             Ok(text) => adopt(state, text),
             Err(why) => {
-                state.rescue.get_or_insert(format!("no node spec from {}: {why}", ticket.server));
+                state.rescue.get_or_insert(format!("cannot get the node spec from {}: {why}", ticket.server));
             }
         }
     }
     data_disk::select(state, scanner, reaper).await;
 }
 
-/// The spec from the data disk, or else from the server. The disk is waited for first, because the server answers only once.
+/// Returns the spec from the data disk or, failing that, from the server. Disks are checked first because the token
+/// works only once.
 async fn obtain(
     state: &mut BootState,
     ticket: &Ticket,
@@ -78,7 +78,7 @@ async fn obtain(
             return Ok(text.clone());
         }
         let detection = scanner.detection(wait);
-        // A data disk with another spec usually means that the spec has changed.
+        // A data disk that holds a different spec usually means that the spec has changed.
         let is_outdated = detection == Detection::Settled && scanner.has_state();
         let should_ask = rule.is_none() || is_outdated || detection == Detection::TimedOut;
         match refusal {
@@ -101,7 +101,7 @@ fn adopt(state: &mut BootState, text: String) {
         Ok(spec) => {
             if let RootUpper::Disk(_) = spec.root {
                 state.warn(
-                    "changes of the root are not kept: its disk is mounted before the spec is here"
+                    "changes to the root filesystem will not persist: the root was mounted before the node spec arrived"
                         .to_owned(),
                 );
             }
@@ -118,23 +118,24 @@ fn digest(text: &str) -> Digest {
     Digest::from_bytes(&Sha256::digest(text).into())
 }
 
-/// Keeps the spec on the disk for data, where the image has mounted it: the machine needs not ask again.
+/// Stores a fetched spec on the mounted data disk, so that later boots do not need to fetch it.
 pub async fn keep(state: &BootState, handle: &Handle) {
     let Some(Given(text)) = state.given.clone() else { return };
     let disk = state.bare.as_ref().and_then(|bare| bare.data.clone());
     match blocking(move || disk.map_or(Ok(false), |disk| write_kept(&disk, &text))).await {
         Ok(true) => {}
         Ok(false) => {
-            handle.warn("no disk keeps this node's spec: it has to ask for it at each boot, and gets it once")
+            handle.warn("no data disk to store the node spec on: the next boot must fetch it again, but the server \
+             hands it out only once")
         }
-        Err(e) => handle.warn(format!("cannot keep this node's spec: {e}")),
+        Err(e) => handle.warn(format!("cannot store the node spec: {e}")),
     }
 }
 
-/// `false` if the disk is not mounted.
+/// Writes the spec to the disk's filesystem. Returns `false` if the disk is not mounted.
 fn write_kept(disk: &Path, text: &str) -> io::Result<bool> {
     let disk = fs::canonicalize(disk)?;
-    // Not one of its folders that is mounted elsewhere, too.
+    // Skip bind mounts of its subdirectories.
     let is_it = |mount: &Mount| {
         mount.root == Path::new("/") && fs::canonicalize(&mount.source).is_ok_and(|source| source == disk)
     };
@@ -144,7 +145,7 @@ fn write_kept(disk: &Path, text: &str) -> io::Result<bool> {
     Ok(true)
 }
 
-/// The network by which the node asks: as the firmware had it.
+/// Returns a network configuration that reuses the firmware's DHCP lease.
 fn network(lease: Lease) -> NetworkSpec {
     let route = |gateway| Some(Route { to: "0.0.0.0/0".parse().ok()?, via: Some(gateway) });
     NetworkSpec {
@@ -168,17 +169,17 @@ async fn ask(ticket: &Ticket, lease: Lease) -> Result<String, String> {
         loop {
             match timeout(TRY, request(ticket, secret.hex())).await {
                 Ok(Ok(answer)) => return answer,
-                // Not there yet, or not any more.
+                // The network or the server is not ready yet.
                 Ok(Err(_)) | Err(_) => tokio::time::sleep(PAUSE).await,
             }
         }
     });
     let answer = match answer.await {
         Ok(answer) => answer,
-        Err(_) if errors.is_empty() => Err(format!("no answer in {} s", PATIENCE.as_secs())),
+        Err(_) if errors.is_empty() => Err(format!("no response within {} s", PATIENCE.as_secs())),
         Err(_) => Err(errors.join(", ")),
     };
-    // The spec may say that the address is another one.
+    // Remove the address again, because the spec may assign a different one.
     for link in netlink.links().await.unwrap_or_default() {
         if link.mac == Some(lease.mac) {
             netlink.remove_address(link.index, lease.address).await;
@@ -187,7 +188,8 @@ async fn ask(ticket: &Ticket, lease: Lease) -> Result<String, String> {
     answer
 }
 
-/// Asks once. The outer error is the network's, and may pass; the inner one the server's, which does not.
+/// Sends one request. The outer error is a network failure that can be retried; the inner one is a final rejection by
+/// the server.
 async fn request(
     ticket: &Ticket,
     secret: &str,

@@ -1,7 +1,7 @@
-//! The time of a virtual machine that stood still: suspended, saved, or on a host that slept.
+//! Corrects the system clock after a VM was paused, saved, or on a suspended host.
 //!
-//! Its kernel notices nothing of that, and its clock would be behind for good. The clock of its mainboard is the host's and goes on.
-//! Does not own the time otherwise: a service may correct it, and is not corrected.
+//! The guest kernel does not notice a pause, so its clock would stay behind. The RTC follows the host's clock, which
+//! reveals the gap. Other time adjustments, such as those of an NTP service, are left untouched.
 
 use crate::handle::Handle;
 use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
@@ -12,20 +12,19 @@ use std::{
 };
 use stead_model::agent::EventKind;
 
-/// The time of the mainboard's clock, in whole seconds since 1970.
+/// The RTC's time, in seconds since the Unix epoch.
 const MAINBOARD: &str = "/sys/class/rtc/rtc0/since_epoch";
-/// Pause between two looks.
 const PAUSE: Duration = Duration::from_secs(5);
-/// The least time that counts as standing still, s: both clocks may be just before or after a full second.
+/// Smallest gap that counts as a pause, in seconds. Both clocks are read in whole seconds, so a gap of one is noise.
 const LEAST: i64 = 2;
-/// For so long shorter stops add up, s. Later the two clocks may differ by themselves.
+/// Shorter pauses accumulate over this many seconds. Over longer periods the clocks may drift apart naturally.
 const MEMORY: i64 = 600;
 
-/// One look at both clocks, in seconds.
+/// A simultaneous reading of both clocks, in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Look {
     mainboard: i64,
-    /// The kernel's own count, which nobody sets. It goes on while the kernel itself has the machine sleep.
+    /// `CLOCK_BOOTTIME`, which cannot be set and includes suspends that the guest kernel itself performs.
     counted: i64,
 }
 
@@ -35,23 +34,23 @@ impl Look {
         Some(Self { mainboard, counted: clock_gettime(ClockId::Boottime).tv_sec })
     }
 
-    /// For how long the machine stood still since an earlier look, in seconds.
+    /// Returns how many seconds the machine was paused since `before`, if it was.
     fn stood_still(self, before: Self) -> Option<i64> {
         let missed = (self.mainboard - before.mainboard) - (self.counted - before.counted);
         (missed >= LEAST).then_some(missed)
     }
 
-    /// What the next look is compared with, if this one found no stop.
+    /// Returns the baseline for the next comparison when no pause was detected.
     fn or_before(self, before: Self) -> Self {
         let is_fresh = self.counted - before.counted < MEMORY && self.mainboard >= before.mainboard;
         if is_fresh { before } else { self }
     }
 }
 
-/// What was seen last; `None` where there is no such clock, or nobody keeps the time.
+/// The current baseline. `None` if there is no RTC or [`monitor`] is not running.
 static LAST: Mutex<Option<Look>> = Mutex::new(None);
 
-/// Sets the clock forward each time that the machine has stood still. Ends at once where there is no such clock.
+/// Advances the system clock after each pause. Returns immediately if there is no RTC.
 pub async fn keep(handle: Handle) {
     *last() = Look::now();
     while last().is_some() {
@@ -60,7 +59,7 @@ pub async fn keep(handle: Handle) {
     }
 }
 
-/// Looks now: whoever comes first after a stop finds the right time.
+/// Checks for a pause immediately, so that the first connection after a resume sees the correct time.
 pub fn check(handle: &Handle) {
     let mut last = last();
     let Some(before) = *last else { return };
@@ -75,9 +74,9 @@ pub fn check(handle: &Handle) {
     match clock_settime(ClockId::Realtime, right) {
         Ok(()) => {
             handle
-                .note(EventKind::Clock, format!("the machine stood still for {missed} s: its clock is set"));
+                .note(EventKind::Clock, format!("advanced the clock by {missed} s after the machine was paused"));
         }
-        Err(e) => handle.warn(format!("the clock is {missed} s behind, and cannot be set: {e}")),
+        Err(e) => handle.warn(format!("the clock is {missed} s behind and cannot be set: {e}")),
     }
 }
 
@@ -96,9 +95,9 @@ mod tests {
         assert_eq!(look(1_000_005, 55).stood_still(first), None);
         assert_eq!(look(1_000_006, 55).stood_still(first), None);
         assert_eq!(look(1_003_605, 55).stood_still(first), Some(3600));
-        // The mainboard's clock was set back.
+        // The RTC was set back.
         assert_eq!(look(900_000, 55).stood_still(first), None);
-        // Short stops add up for a while.
+        // Short pauses accumulate within the window.
         assert_eq!(look(1_000_006, 55).or_before(first), first);
         assert_eq!(look(1_000_012, 60).stood_still(first), Some(2));
         assert_eq!(look(1_000_700, 750).or_before(first), look(1_000_700, 750));

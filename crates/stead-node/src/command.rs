@@ -1,6 +1,6 @@
-//! Programs of the node's root, run beside everything else: their environment, the wait for their end, their output.
+//! Runs short-lived commands from the node's root filesystem asynchronously, with a timeout.
 //!
-//! Does not reap ([`crate::reaper`]) or supervise ([`crate::services`]).
+//! Child processes are reaped by the `reaper` module, and long-running ones are supervised by `services`.
 
 use crate::{
     log::MAX_LINE_BYTES,
@@ -17,10 +17,10 @@ use std::{
 use stead_os::{CommandError, Program, command::PATH};
 use tokio::io::AsyncReadExt;
 
-/// How long a killed process is waited for; one in uninterruptible sleep takes longer.
+/// How long to wait for a killed process. One in uninterruptible sleep can take longer.
 pub(crate) const KILL_GRACE: Duration = Duration::from_secs(2);
 
-/// A command with the environment that every process of the node gets.
+/// Builds a command with the base environment of all processes on the node.
 pub(crate) fn base_command(argv: &[String], environment: &BTreeMap<String, String>) -> Command {
     let (program, arguments) = argv.split_first().map_or(("", &[][..]), |(p, a)| (p.as_str(), a));
     let mut command = Command::new(program);
@@ -36,7 +36,7 @@ pub(crate) fn base_command(argv: &[String], environment: &BTreeMap<String, Strin
     command
 }
 
-/// Waits for a process; if it takes too long, kills its process group and returns `None`.
+/// Waits for a process. On timeout, kills its process group and returns `None`.
 pub(crate) async fn wait_bounded(mut running: Running, timeout: Duration) -> Option<Exit> {
     match tokio::time::timeout(timeout, &mut running.exit).await {
         Ok(exit) => exit.ok(),
@@ -49,19 +49,16 @@ pub(crate) async fn wait_bounded(mut running: Running, timeout: Duration) -> Opt
     }
 }
 
-/// Runs a program to its end, within this time. [`Program::run`] waits for its child itself, which only the reaper may do
-/// here.
+/// Runs a command to completion. Use this instead of [`Program::run`], which waits for the child itself and would race
+/// with the reaper.
 ///
 /// # Errors
-/// It cannot be started, failed or took too long.
+/// Fails if the command cannot start, exits with an error or times out.
 pub(crate) async fn run(program: &Program, timeout: Duration, reaper: &Reaper) -> Result<(), CommandError> {
     run_on(program, Stdio::null(), timeout, reaper).await
 }
 
-/// As [`run`], for a program that reads `input`.
-///
-/// # Errors
-/// As [`run`].
+/// Like [`run`], with `input` as the command's stdin.
 pub(crate) async fn run_on(
     program: &Program,
     input: impl Into<Stdio>,
@@ -73,10 +70,7 @@ pub(crate) async fn run_on(
     wait(program, command, timeout, reaper).await
 }
 
-/// As [`run`], for what the program prints on standard output: at most 64 KiB.
-///
-/// # Errors
-/// As [`run`].
+/// Like [`run`], but returns about the first 64 KiB of the command's stdout.
 pub(crate) async fn output(
     program: &Program,
     timeout: Duration,
@@ -96,7 +90,7 @@ async fn wait(
     reaper: &Reaper,
 ) -> Result<(), CommandError> {
     let mut running = reaper.spawn(&mut command).map_err(|e| program.not_run("start", e))?;
-    // It holds the writing end of a pipe.
+    // `command` holds the write end of the pipe, which would prevent EOF.
     drop(command);
     let said = running.child.stderr.take().map(read_some);
     match wait_bounded(running, timeout).await {
@@ -115,7 +109,7 @@ async fn wait(
     }
 }
 
-/// The end of a tool's output, at most 64 KiB.
+/// Reads a pipe until EOF or about 64 KiB.
 async fn read_some(pipe: impl Into<OwnedFd>) -> String {
     let mut said = Vec::new();
     if let Ok(mut pipe) = tokio::net::unix::pipe::Receiver::from_owned_fd(pipe.into()) {

@@ -1,5 +1,5 @@
-//! `stead-node connect`: a TCP connection as standard input and output, for whoever can run a program in a node but not reach its
-//! network.
+//! `stead-node connect`: bridges stdin and stdout to a TCP connection, for clients that can run a command in a node but
+//! cannot reach its network.
 
 use std::{
     fs::File,
@@ -9,10 +9,7 @@ use std::{
     thread,
 };
 
-/// Returns when the other side has closed.
-///
-/// # Errors
-/// The connection is refused, or breaks.
+/// Copies stdin to `address` and the replies to stdout until the peer closes the connection.
 pub fn carry(address: SocketAddr) -> io::Result<()> {
     let socket = TcpStream::connect(address)?;
     socket.set_nodelay(true)?;
@@ -21,11 +18,11 @@ pub fn carry(address: SocketAddr) -> io::Result<()> {
         let _ = copy(io::stdin().lock(), &sending);
         let _ = sending.shutdown(Shutdown::Write);
     })?;
-    // Without the buffer of lines.
+    // Bypass stdout's line buffering.
     copy(&socket, File::from(io::stdout().as_fd().try_clone_to_owned()?))
 }
 
-/// Unlike [`io::copy`] without splice(2), which holds a pipe's lock while it waits for the socket.
+/// Like [`io::copy`], but avoids splice(2), which holds the pipe's lock while it waits for the socket.
 fn copy(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
     let mut piece = vec![0; 64 << 10];
     while let n @ 1.. = from.read(&mut piece)? {

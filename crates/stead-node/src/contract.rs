@@ -1,18 +1,17 @@
-//! What the cluster's instances need of this node's kernel: given by `stead fleet sysctl apply`, and given again at
-//! each boot.
+//! Reapplies at boot the kernel modules and sysctls that `stead fleet sysctl apply` recorded for the cluster's
+//! instances.
 //!
-//! The files are beside the engine's state: a node that keeps that keeps them. A node in namespaces loads no modules,
-//! and sets only what it has for itself: the kernel is its host's. Does not own what is in the files.
+//! The files are stored next to the engine's state, so they persist whenever it does. A namespace node shares the
+//! host's kernel, so it loads no modules and only sets namespaced sysctls.
 
 use crate::{chain, command, handle::Handle, sysctl};
 use std::{fs, path::Path, time::Duration};
 use stead_model::contract::{MODULES, PARAMETERS, modules, parameters};
 use stead_os::Program;
 
-/// How long `modprobe` may take.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Loads the modules, which may bring parameters with them, and sets the parameters. What cannot be done is a warning.
+/// Loads the modules first, because they can add sysctls, and then sets the sysctls. Failures become warnings.
 pub async fn fulfil(directory: &Path, in_namespace: bool, handle: &Handle) {
     // Most nodes have neither file.
     let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap_or_default();
@@ -20,7 +19,7 @@ pub async fn fulfil(directory: &Path, in_namespace: bool, handle: &Handle) {
     if !modules.is_empty() && !in_namespace {
         let load = Program::new("modprobe").args(["-a", "--"]).args(modules);
         if let Err(e) = command::run(&load, PATIENCE, handle.reaper()).await {
-            handle.warn_unmet(format!("modules that instances need: {}", chain(&e)));
+            handle.warn_unmet(format!("cannot load the kernel modules that instances require: {}", chain(&e)));
         }
     }
     for (key, given) in parameters(&read(PARAMETERS)) {

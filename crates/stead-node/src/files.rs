@@ -1,4 +1,4 @@
-//! Files of the node that must be whole after a power cut.
+//! Replaces files atomically, so that they survive a power loss.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions},
@@ -7,33 +7,26 @@ use std::{
     path::Path,
 };
 
-/// Replaces a file, which only root can read and which is on disk when this returns. Directories on the way to it are made
-/// for everybody to pass.
-///
-/// # Errors
-/// Those of making directories, writing, renaming and syncing.
+/// Replaces a file atomically and syncs it to disk. The file gets mode 0600, and missing parent directories get 0755.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     replace_by(path, |file| file.write_all(content))
 }
 
-/// As [`replace`], with what `write` writes.
-///
-/// # Errors
-/// As [`replace`], and those of `write`.
+/// Like [`replace`], but lets `write` produce the content.
 pub fn replace_by(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
     let folder = path.parent().unwrap_or(Path::new("/"));
     DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
     let temporary = folder.join(name);
-    // One that a power cut left may have another mode.
+    // A temporary file left by a power loss may have different permissions.
     match fs::remove_file(&temporary) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     if let Err(e) = write(&mut file).and_then(|()| file.sync_all()) {
-        // On a full disk it would take the last room.
+        // Remove the partial file, which would hold on to space on a full disk.
         let _ = fs::remove_file(&temporary);
         return Err(e);
     }

@@ -1,4 +1,4 @@
-//! State shared by the parts of a running node: its status for the agent, and the request to stop.
+//! State shared by all parts of a running node: the status that the agent reports, and the stop request.
 
 use crate::{log::Log, reaper::Reaper};
 use std::{
@@ -11,21 +11,21 @@ use stead_model::agent::{DiskStatus, EventKind, NodePhase, NodeStatus, ServiceSt
 use stead_model::node::NodeSpec;
 use tokio::sync::watch;
 
-/// How many of the newest events the timeline keeps: a service that restarts for ever must not fill memory.
+/// Number of most recent events kept in the timeline, so that a crash-looping service cannot exhaust memory.
 const MAX_TIMELINE: usize = 500;
-/// How many of the oldest warnings are kept: the first fault usually explains the others.
+/// Number of warnings kept. The oldest ones are kept, because the first failure usually explains the rest.
 const MAX_WARNINGS: usize = 500;
 
-/// How the node is to stop.
+/// A request to stop the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stop {
-    /// Power off, with this deadline for services.
+    /// Power off, giving services this long to stop.
     Shutdown(Duration),
-    /// Reboot, with this deadline for services.
+    /// Reboot, giving services this long to stop.
     Reboot(Duration),
 }
 
-/// A node's shared state. Clones share it.
+/// A cheaply cloneable handle to the node's shared state.
 #[derive(Debug, Clone)]
 pub struct Handle(Arc<Inner>);
 
@@ -64,7 +64,7 @@ impl State {
 }
 
 impl Handle {
-    /// `started`: when the node's init began. `log_dir` has `<service>.log` and `node.log`.
+    /// Creates the state. `started` is when init started, and `log_dir` is where all logs are written.
     pub fn new(spec: NodeSpec, started: Instant, boot_id: String, log_dir: PathBuf, reaper: Reaper) -> Self {
         let log = Log::new(log_dir.join("node.log"), started);
         Self(Arc::new(Inner {
@@ -92,64 +92,63 @@ impl Handle {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    /// The spec it booted with (the name `unnamed` and no agent when it booted without).
+    /// Returns the node spec. A node that booted without one is named `unnamed` and has no agent.
     pub fn spec(&self) -> &NodeSpec {
         &self.0.spec
     }
-    /// Starts processes; see [`Reaper`].
     pub fn reaper(&self) -> &Reaper {
         &self.0.reaper
     }
-    /// Where logs are: `<service>.log`, rotated to `<service>.log.1`; the node's own is `node.log`.
+    /// Returns the log directory. It holds `node.log` and each `<service>.log`, which rotates to `<service>.log.1`.
     pub fn log_dir(&self) -> &std::path::Path {
         &self.0.log_dir
     }
-    /// When the node's init began.
+    /// Returns when init started.
     pub fn started(&self) -> Instant {
         self.0.started
     }
-    /// Returns `true` on its first call, when all services are ready for the first time.
+    /// Records that all services are ready. Returns `true` only the first time.
     pub fn first_running(&self) -> bool {
         !std::mem::replace(&mut self.state().has_run, true)
     }
-    /// A client with a certificate of the cluster has asked the agent.
+    /// Records that an authenticated client has contacted the agent.
     pub fn be_reached(&self) {
         self.state().is_reached = true;
     }
-    /// Whether one has, or there is no agent to ask.
+    /// Returns whether an authenticated client has contacted the agent. Always true for a node without an agent.
     pub fn is_reached(&self) -> bool {
         self.state().is_reached || self.0.spec.agent.is_none()
     }
-    /// Time since the node's init began, in milliseconds.
+    /// Returns the time since init started, in milliseconds.
     pub fn uptime_ms(&self) -> u64 {
         self.0.started.elapsed().as_millis() as u64
     }
-    /// Notes an event in the timeline, on the console, and in `node.log`.
+    /// Records an event in the timeline, on the console and in `node.log`.
     pub fn note(&self, kind: EventKind, event: impl Into<String>) {
         let event = TimelineEvent { at_ms: self.uptime_ms(), kind, event: event.into() };
         say(format_args!("[{:>6} ms] {}", event.at_ms, event.event));
         self.0.log.line(event.event.as_bytes());
         self.state().remember(event);
     }
-    /// Adds an event of an earlier stage, which is already on the console.
+    /// Records an event from the first boot stage, which has already printed it.
     pub fn note_before(&self, event: TimelineEvent) {
         self.0.log.line(format!("[{} ms] {}", event.at_ms, event.event).as_bytes());
         self.state().remember(event);
     }
-    /// Adds a warning of an earlier stage, which is already on the console.
+    /// Records a warning from the first boot stage, which has already printed it.
     pub fn warn_before(&self, warning: String) {
         self.0.log.line(format!("warning: {warning}").as_bytes());
         self.state().warnings.push(warning);
     }
-    /// Adds a warning for the operator, also on the console and in `node.log`.
+    /// Records a warning in the status, on the console and in `node.log`. Duplicates are ignored.
     pub fn warn(&self, warning: impl Into<String>) {
         self.add_warning(warning.into(), |state| &mut state.warnings);
     }
-    /// Adds a warning that something asked for was not done, or cannot go on, which the cluster's status shows too.
+    /// Records a warning that a requested setting is not in effect. These also appear in the cluster's status.
     pub fn warn_unmet(&self, warning: impl Into<String>) {
         self.add_warning(warning.into(), |state| &mut state.unmet);
     }
-    /// Forgets a warning that holds no more.
+    /// Removes a warning that no longer applies.
     pub fn take_back(&self, warning: &str) {
         let mut state = self.state();
         state.warnings.retain(|known| known != warning);
@@ -165,7 +164,7 @@ impl Handle {
         self.0.log.line(format!("warning: {warning}").as_bytes());
         list.push(warning);
     }
-    /// Sets the phase. A node that is stopping or in rescue stays so.
+    /// Sets the phase. `Stopping` is final, and `Rescue` can only change to `Stopping`.
     pub fn set_phase(&self, phase: NodePhase) {
         let mut state = self.state();
         if state.phase != NodePhase::Stopping
@@ -174,7 +173,7 @@ impl Handle {
             state.phase = phase;
         }
     }
-    /// The boot could not be completed.
+    /// Enters rescue mode because the boot failed.
     pub fn enter_rescue(&self, why: impl Into<String>) {
         let why = why.into();
         self.note(EventKind::Rescue, format!("rescue: {why}"));
@@ -182,7 +181,7 @@ impl Handle {
         state.phase = NodePhase::Rescue;
         state.rescue.get_or_insert(why);
     }
-    /// Replaces or adds the status of one service.
+    /// Adds or replaces a service's status.
     pub fn set_service(&self, service: ServiceStatus) {
         let mut state = self.state();
         match state.services.iter_mut().find(|s| s.name == service.name) {
@@ -190,19 +189,19 @@ impl Handle {
             None => state.services.push(service),
         }
     }
-    /// The status of one service, if there is or was one with this name.
+    /// Returns a service's status, even if it has stopped.
     pub fn service(&self, name: &str) -> Option<ServiceStatus> {
         self.state().services.iter().find(|s| s.name == name).cloned()
     }
-    /// Adds a disk rule's outcome.
+    /// Records the outcome of a disk rule.
     pub fn add_disk(&self, disk: DiskStatus) {
         self.state().disks.push(disk);
     }
-    /// Asks the node to stop. The first request counts.
+    /// Requests that the node stop. Only the first request takes effect.
     pub fn request_stop(&self, stop: Stop) {
         self.0.stop.send_if_modified(|s| s.is_none() && s.replace(stop).is_none());
     }
-    /// Resolves once the node was asked to stop.
+    /// Resolves once a stop has been requested.
     pub async fn stop_requested(&self) -> Stop {
         let mut receiver = self.0.stop.subscribe();
         loop {
@@ -214,7 +213,7 @@ impl Handle {
             }
         }
     }
-    /// Everything for `GET /v1/status`; the caller fills in `engine` and `addresses`.
+    /// Returns the status for `GET /v1/status`. The caller fills in `engine` and `addresses`.
     pub fn status(&self) -> NodeStatus {
         let state = self.state();
         NodeStatus {
@@ -238,13 +237,13 @@ impl Handle {
     }
 }
 
-/// Writes a line to the console. Unlike `eprintln!` it does not panic when the console is gone.
+/// Writes a line to the console. Unlike `eprintln!`, it does not panic if the console is closed.
 pub fn say(line: std::fmt::Arguments<'_>) {
     use std::io::Write;
     let _ = std::io::stderr().write_all(format!("stead-node: {line}\n").as_bytes());
 }
 
-/// Resident memory of this process, from /proc/self/statm (second field, pages; proc(5)).
+/// Returns this process's resident memory, from the second field of /proc/self/statm; see proc(5).
 fn resident_bytes() -> Option<u64> {
     let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
     Some(statm.split_whitespace().nth(1)?.parse::<u64>().ok()? * rustix::param::page_size() as u64)

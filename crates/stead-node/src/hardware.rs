@@ -1,7 +1,7 @@
-//! Drivers for what a bare machine has. Virtual machines know theirs ([`crate::modules`]).
+//! Detects devices on bare metal and loads their drivers. VMs load a fixed list of modules instead.
 //!
-//! In the initrd are those for disks ([`Loader`]); everything else gets its driver from the root by the image's own `modprobe`
-//! ([`settle`]).
+//! [`Loader`] loads disk drivers from the initrd. [`load_drivers`] loads all others from the root filesystem, with the
+//! image's `modprobe`.
 
 use crate::{
     command,
@@ -12,12 +12,12 @@ use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 use stead_model::drivers::Drivers;
 use stead_os::Program;
 
-/// Where the kernel lists its buses, and the devices of each.
+/// The sysfs directory that lists buses and their devices.
 pub const BUSES: &str = "/sys/bus";
-/// Network cards may load firmware.
+/// Generous, because network cards may load firmware.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the kernel calls the devices that it has found, for the search for their drivers.
+/// Returns the modalias of every device that the kernel has detected.
 pub fn devices(buses: &Path) -> Vec<String> {
     let all = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let names = all(buses).flat_map(|bus| all(&bus.join("devices")).collect::<Vec<_>>());
@@ -27,7 +27,7 @@ pub fn devices(buses: &Path) -> Vec<String> {
     names.into_iter().collect()
 }
 
-/// Loads drivers of the initrd. A driver may find devices that need others: a controller, its disks.
+/// Loads drivers from the initrd. Call it repeatedly, because one driver can reveal devices that need another.
 #[derive(Debug, Default)]
 pub struct Loader {
     drivers: Drivers,
@@ -35,20 +35,20 @@ pub struct Loader {
 }
 
 impl Loader {
-    /// With the initrd's list.
+    /// Creates a loader from the initrd's driver list.
     pub fn new() -> Self {
         let list = fs::read_to_string(Path::new("/").join(Drivers::FILE)).unwrap_or_default();
         Self { drivers: Drivers::parse(&list), tried: BTreeSet::new() }
     }
 
-    /// Loads what the present devices need and was not tried before; returns the failures.
+    /// Loads the drivers for the present devices that have not been tried yet. Returns the errors.
     pub fn load(&mut self) -> Vec<String> {
         let devices = devices(Path::new(BUSES));
         let files: Vec<String> = self.drivers.files_for(&devices).into_iter().map(str::to_owned).collect();
         self.load_files(&files)
     }
 
-    /// Loads a module by its name, if it is in the list.
+    /// Loads a module by name, if the initrd has it.
     pub fn load_named(&mut self, module: &str) -> Vec<String> {
         let files = self.drivers.files_of(module).to_vec();
         self.load_files(&files)
@@ -61,13 +61,13 @@ impl Loader {
     }
 }
 
-/// Loads drivers for everything that has none yet, from the root.
+/// Loads drivers for all present devices from the root filesystem.
 pub async fn settle(reaper: &Reaper) {
     let devices = devices(Path::new(BUSES));
     if devices.is_empty() {
         return;
     }
-    // Most devices have their driver, and some have none anywhere: neither is an error.
+    // Ignore the result: modprobe fails for devices that have no driver at all.
     let program = Program::new("modprobe").args(["-a", "-b", "-q", "--"]).args(devices);
     let _ = command::run(&program, PATIENCE, reaper).await;
 }

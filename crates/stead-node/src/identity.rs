@@ -1,6 +1,6 @@
-//! Whose disk this is: a copy of another machine's must not have that one's identity.
+//! Gives a machine a new identity when it boots from a copy of another machine's disk.
 //!
-//! Owns what makes two systems the same to others: `/etc/machine-id` and SSH's host keys, where an image or its user made them.
+//! The identity consists of `/etc/machine-id` and the SSH host keys, if the disk has them.
 
 use crate::{command, handle::Handle};
 use std::{
@@ -12,37 +12,37 @@ use std::{
 use stead_model::agent::EventKind;
 use stead_os::{Program, chain};
 
-/// The name of the node that had this disk last.
+/// File with the name of the node that last used this disk.
 const OWNER: &str = "/var/lib/stead/owner";
 const MACHINE_ID: &str = "/etc/machine-id";
 const SSH: &str = "/etc/ssh";
-/// Keys take a second, and by emulation many.
+/// Generating keys takes a second, or much longer under emulation.
 const KEYS_PATIENCE: Duration = Duration::from_secs(60);
 
-/// What was done about a disk.
+/// The result of checking a disk's owner.
 #[derive(Debug, PartialEq, Eq)]
 enum Settled {
-    /// It is this node's own, or new.
+    /// The disk is new or already belongs to this node.
     Own,
-    /// It was another's. SSH's host keys are to be made if it had any.
+    /// The disk came from another node. If it had SSH host keys, they must be regenerated.
     Renewed { had_keys: bool },
 }
 
-/// Makes a new identity if the disk was another node's, and writes down whose it is.
+/// Resets the identity if the disk came from another node, and records this node as its owner.
 pub async fn settle(name: &str, handle: &Handle) {
     match settle_in(Path::new("/"), name) {
         Ok(Settled::Own) => {}
         Ok(Settled::Renewed { had_keys }) => {
             handle.note(
                 EventKind::Boot,
-                "the disk is a copy of another machine's: this one has a new identity",
+                "the disk was copied from another machine: generated a new machine identity",
             );
             let keys = Program::new("ssh-keygen").arg("-A");
             if had_keys && let Err(e) = command::run(&keys, KEYS_PATIENCE, handle.reaper()).await {
-                handle.warn(format!("there are no SSH host keys: {}", chain(&e)));
+                handle.warn(format!("cannot generate SSH host keys: {}", chain(&e)));
             }
         }
-        Err(e) => handle.warn(format!("cannot tell whose disk this is: {e}")),
+        Err(e) => handle.warn(format!("cannot check whether the disk was copied from another machine: {e}")),
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
         fs::write(at("etc/ssh/ssh_host_ed25519_key"), "key").unwrap();
         fs::write(at("etc/ssh/sshd_config"), "").unwrap();
         let id = || fs::read_to_string(at("etc/machine-id")).unwrap();
-        // What an image brings is its maker's decision.
+        // An identity that is baked into the image is left unchanged.
         for _ in 0..2 {
             assert_eq!(settle_in(dir.path(), "web").unwrap(), Settled::Own);
         }

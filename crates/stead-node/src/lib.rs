@@ -1,9 +1,13 @@
 //! PID 1 and agent of every Stead node.
 //!
-//! It is `/init` of the initrd in a VM, and the first process of new namespaces in a namespace machine: [`boot::first`]
-//! makes the node's root and enters it; the second stage is [`run`]: network, agent, disks, services, engine, and
-//! finally an ordered stop by [`power`]. A failed boot ends in [`rescue`], which still answers. Only [`power`] ends PID
-//! 1.
+//! The binary is `/init` in a VM's initrd, and the first process of a namespace machine. The first boot stage assembles
+//! the root filesystem. The second stage, [`run`], starts the network, the agent, disks, services and the engine, and
+//! finally shuts down in order. A failed boot ends in rescue mode, in which the agent still responds.
+//!
+//! - [`init`] is the init system: boot, disks, network, services and power.
+//! - [`engine`] drives Incus, LXD or Kubernetes.
+//! - [`api`] is the agent's server.
+//! - [`handle`] and [`sys`] hold the state and the system helpers that all three share.
 
 pub mod api;
 pub mod blocking;

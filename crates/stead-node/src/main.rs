@@ -1,4 +1,4 @@
-//! PID 1 and agent: the command line.
+//! Command-line entry point of `stead-node`.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -24,7 +24,7 @@ const USAGE: &str =
     "usage: stead-node check FILE | namespace FILE | run | connect ADDRESS:PORT | --version | --revision
        stead-node as|main USER DIRECTORY -- PROGRAM [ARGUMENT]...
        stead-node slots | install BYTES DIGEST < IMAGE
-As PID 1 without any of these: the init of a VM, or of a system container.";
+Run as PID 1 without a command, it is the init process of a VM or a system container.";
 
 fn main() -> ExitCode {
     if is_init() {
@@ -40,7 +40,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         ["--revision"] => {
-            // The host searches this binary for the marker, so the compiler must keep it in one piece.
+            // The host searches this binary for the marker, so the compiler must not split or inline it.
             print!("{}", std::hint::black_box(NodeRevision::MARKER));
             ExitCode::SUCCESS
         }
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
         ["namespace", file] if is_init() => live(Mode::Namespace, || first::namespace(Path::new(file))),
         ["run"] if is_init() => live(Mode::Namespace, second),
         [] if is_init() && instance.exists() => live(Mode::Namespace, || first::namespace(instance)),
-        // The kernel passes unknown words of its command line to init.
+        // Ignore the arguments: the kernel passes unrecognised command-line parameters to init.
         _ if is_init() => live(Mode::Vm, first::vm),
         ["as", user, directory, "--", command @ ..] => program::become_program(user, directory, command),
         ["main", words @ ..] => program::run_main(words),
@@ -67,7 +67,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         ["namespace", _] | ["run"] => {
-            eprintln!("stead-node: only PID 1 can be a node's init");
+            eprintln!("stead-node: this command must run as PID 1");
             ExitCode::from(2)
         }
         _ => {
@@ -95,7 +95,7 @@ fn connect(address: &str) -> ExitCode {
     )
 }
 
-/// Takes an image for a bare machine's next boot from standard input.
+/// Writes an image from stdin to the inactive A/B slot of a bare-metal machine.
 fn install(size: &str, digest: &str) -> ExitCode {
     let (Ok(size), Ok(digest)) = (size.parse(), digest.parse()) else {
         eprintln!("{USAGE}");
@@ -108,7 +108,7 @@ fn install(size: &str, digest: &str) -> ExitCode {
     answer(installed)
 }
 
-/// Prints the state of a bare machine's slots as JSON.
+/// Prints the status of the A/B slots as JSON.
 fn answer(status: Result<SlotStatus, SlotError>) -> ExitCode {
     match status.map(|status| serde_json::to_string(&status)) {
         Ok(Ok(json)) => {
@@ -126,7 +126,7 @@ fn answer(status: Result<SlotStatus, SlotError>) -> ExitCode {
     }
 }
 
-/// Checks a node spec and prints the result.
+/// Validates a node spec and prints the result.
 fn check(file: &str) -> ExitCode {
     let result = std::fs::read_to_string(file)
         .map_err(|e| format!("{file}: {e}"))
@@ -143,7 +143,7 @@ fn check(file: &str) -> ExitCode {
     }
 }
 
-/// Loads the state that the first stage left.
+/// Loads the state that the first stage saved.
 fn second() -> BootState {
     BootState::take().unwrap_or_else(|e| {
         let mut state = BootState::new(Mode::Namespace);
@@ -152,12 +152,12 @@ fn second() -> BootState {
     })
 }
 
-/// PID 1 must not end: the kernel would panic, or the namespace would end silently. A panic of ours leads to rescue
-/// and, if that panics too, to waiting.
+/// Runs as PID 1 and never returns, because the kernel would panic or the namespace would silently disappear. A Rust
+/// panic leads to rescue mode, and repeated panics to waiting for a reset.
 fn live(mode: Mode, stage: impl FnOnce() -> BootState) -> ExitCode {
     let mut state = catch_unwind(AssertUnwindSafe(stage)).unwrap_or_else(|_| {
         let mut state = BootState::new(mode);
-        state.rescue = Some("the boot panicked; see the console for where".into());
+        state.rescue = Some("the first boot stage panicked; see the console for details".into());
         state
     });
     for _ in 0..3 {
@@ -165,17 +165,17 @@ fn live(mode: Mode, stage: impl FnOnce() -> BootState) -> ExitCode {
         match catch_unwind(AssertUnwindSafe(|| run::node(state))) {
             Ok(Ok(())) => say(format_args!("the kernel did not stop the machine")),
             Ok(Err(e)) => say(format_args!("{e}")),
-            Err(_) => after.rescue = Some("the agent panicked; see the console for where".into()),
+            Err(_) => after.rescue = Some("the second boot stage panicked; see the console for details".into()),
         }
         thread::sleep(Duration::from_secs(1));
         state = after;
     }
     let slots = state.bare.and_then(|bare| bare.slots);
     if slots.and_then(|slots| slots.status().ok()).is_some_and(|status| status.is_trial()) {
-        say(format_args!("giving up; the image before this one boots"));
+        say(format_args!("giving up; rebooting into the previous image"));
         let _ = rustix::system::reboot(rustix::system::RebootCommand::Restart);
     }
-    say(format_args!("giving up; waiting to be reset"));
+    say(format_args!("giving up; waiting for a reset"));
     loop {
         thread::park();
     }

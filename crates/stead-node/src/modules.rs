@@ -1,7 +1,6 @@
-//! Kernel modules of a VM: those in the initrd, then the ones that the engine needs.
+//! Loads kernel modules from the initrd with `finit_module`.
 //!
-//! Owns loading by `finit_module` in a given order, which is computed when the image is built. The image's own
-//! `modprobe` loads anything else.
+//! The load order is computed when the image is built. Modules outside the initrd are left to the image's `modprobe`.
 
 use rustix::{io::Errno, system::finit_module};
 use std::{
@@ -11,10 +10,10 @@ use std::{
     sync::Arc,
 };
 
-/// The initrd's list: paths of module files, one a line, each after those it depends on.
+/// File in the initrd that lists module paths in dependency order, one per line.
 pub const ORDER: &str = "/modules.order.stead";
 
-/// A module's file, by path, or open if it must outlive the initrd.
+/// A module file, which is held open if it must outlive the initrd.
 #[derive(Debug, Clone)]
 pub struct Module {
     path: String,
@@ -22,17 +21,16 @@ pub struct Module {
 }
 
 impl Module {
-    /// A module by its path.
     pub fn new(path: impl Into<String>) -> Self {
         Self { path: path.into(), file: None }
     }
-    /// Opens the file, so that it can be loaded after the initrd is gone.
+    /// Opens the file, so that it can still be loaded after the initrd is freed.
     #[must_use]
     pub fn opened(self) -> Self {
         let file = File::open(&self.path).ok().map(Arc::new);
         Self { file, ..self }
     }
-    /// The name as for `modprobe`: without directory and suffix, with `_` for `-`.
+    /// Returns the name that `modprobe` uses: no directory or suffix, and `_` instead of `-`.
     fn name(&self) -> String {
         let file = self.path.rsplit('/').next().unwrap_or(&self.path);
         file.split('.').next().unwrap_or(file).replace('-', "_")
@@ -49,19 +47,19 @@ impl Module {
     }
 }
 
-/// The modules of the initrd's list.
+/// Returns the modules listed in [`ORDER`].
 pub fn listed() -> Vec<Module> {
     parse_order(&fs::read_to_string(ORDER).unwrap_or_default()).into_iter().map(Module::new).collect()
 }
 
-/// The paths in the text of [`ORDER`].
+/// Parses the contents of [`ORDER`] into paths.
 pub fn parse_order(text: &str) -> Vec<&str> {
     text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#')).collect()
 }
 
-/// Modules that root, network and agent do not need. Verifying a module's signature takes up to a tenth of a second
-/// under emulation, so these are loaded once the agent answers. The ext4 ones are loaded earlier when the root is on a
-/// disk.
+/// Modules that the root filesystem, the network and the agent do not need. They are loaded after the agent is
+/// listening, because verifying a signature takes up to 0.1 s under emulation. A root on disk loads them earlier, for
+/// ext4.
 const LATER: [&str; 13] = [
     "af_packet",
     "button",
@@ -78,12 +76,11 @@ const LATER: [&str; 13] = [
     VIRTIO_MMIO,
 ];
 
-/// Virtio without PCI, as on microVMs.
+/// The virtio transport of microVMs, which have no PCI.
 const VIRTIO_MMIO: &str = "virtio_mmio";
 
-/// Splits the initrd's modules into those to load at once and those for later, each in order. A module not listed here,
-/// e.g. a recipe's own for a disk or network card, is loaded at once. `virtio_devices` is where the kernel lists its
-/// virtio devices: if PCI has some, the other bus is not tried at once.
+/// Splits the initrd's modules into immediate and deferred ones, preserving their order. Unknown modules, such as a
+/// recipe's own drivers, are immediate. The MMIO transport is deferred if `virtio_devices` already lists PCI devices.
 pub fn split(modules: Vec<Module>, virtio_devices: &Path) -> (Vec<Module>, Vec<Module>) {
     let by_pci = fs::read_dir(virtio_devices).is_ok_and(|mut devices| devices.next().is_some());
     modules.into_iter().partition(|module| {
@@ -92,8 +89,8 @@ pub fn split(modules: Vec<Module>, virtio_devices: &Path) -> (Vec<Module>, Vec<M
     })
 }
 
-/// Loads modules in order. Loaded ones are skipped. An error does not stop the next ones; all errors are returned: the
-/// boot soon finds out whether a drive or filesystem is really missing.
+/// Loads modules in order, skipping any that are already loaded. Continues after errors and returns them all, since the
+/// boot fails later anyway if a required driver is missing.
 pub fn load(modules: &[Module]) -> Vec<String> {
     let failed = |module: &Module| module.load().err().map(|e| format!("module {}: {e}", module.path));
     modules.iter().filter_map(failed).collect()

@@ -1,13 +1,11 @@
-//! Mounting, and the node's own table of mounts.
-//!
-//! Does not parse the table (`stead_os::mountinfo`) or decide what is mounted at boot ([`crate::boot`]).
+//! Mounts filesystems and reads the node's mount table, which `stead_os::mountinfo` parses.
 
 use rustix::mount::{MountFlags, mount};
 use serde::{Deserialize, Serialize};
 use std::{ffi::CString, io, path::Path};
 use stead_os::mountinfo::{self, Mount};
 
-/// The mounts of this mount namespace, oldest first; empty when /proc is not mounted.
+/// Returns the mounts of this mount namespace, oldest first, or nothing if /proc is not mounted.
 pub fn current() -> Vec<Mount> {
     mountinfo::read().unwrap_or_default()
 }
@@ -18,18 +16,15 @@ pub fn current() -> Vec<Mount> {
 pub enum Flag {
     /// Read-only.
     Ro,
-    /// Set-user-id bits are ignored.
+    /// Ignore set-user-ID and set-group-ID bits.
     Nosuid,
-    /// Device nodes are ignored.
+    /// Disallow access to device nodes.
     Nodev,
-    /// Execution is not allowed.
+    /// Disallow execution.
     Noexec,
 }
 
-/// Mounts a filesystem.
-///
-/// # Errors
-/// As mount(2).
+/// Mounts a filesystem with mount(2).
 pub fn mount_filesystem(
     source: &str,
     target: &Path,

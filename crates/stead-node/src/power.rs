@@ -1,4 +1,4 @@
-//! The end of a node: the signals and the power button that ask for it, and its last steps.
+//! Handles shutdown signals and the power button, and performs the final steps of a shutdown or reboot.
 
 use crate::{
     blocking::blocking,
@@ -20,15 +20,16 @@ use std::{
 use stead_model::agent::EventKind;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Deadline for services after a signal or the power button. Shorter than the time after which supervisors kill a
-/// machine, so that disks are unmounted.
+/// Time for services to stop after a signal or the power button. It is shorter than the supervisors' kill timeout, so
+/// that disks get unmounted.
 pub const DEADLINE: Duration = Duration::from_secs(25);
-/// How long processes outside services have after SIGTERM.
+/// Grace period after SIGTERM for processes that belong to no service.
 const STRAGGLERS: Duration = Duration::from_millis(500);
-/// How long those of pods have that do something about it, such as a database. Others never end by it.
+/// Grace period for pod processes that handle SIGTERM, such as a database.
 const PODS: Duration = Duration::from_secs(10);
 
-/// Turns signals into requests to stop: TERM and PWR power off; INT, which the kernel sends for ctrl-alt-del, reboots.
+/// Turns signals into stop requests. SIGTERM and SIGPWR power off. SIGINT, which the kernel sends for Ctrl-Alt-Del,
+/// reboots.
 pub fn listen(handle: &Handle) {
     let wishes = [
         (SignalKind::terminate(), Stop::Shutdown(DEADLINE)),
@@ -45,17 +46,16 @@ pub fn listen(handle: &Handle) {
                     }
                 });
             }
-            Err(e) => handle.warn(format!("no handler for signal {}: {e}", kind.as_raw_value())),
+            Err(e) => handle.warn(format!("cannot install a handler for signal {}: {e}", kind.as_raw_value())),
         }
     }
 }
 
-/// `struct input_event` of a 64-bit kernel: two 8-byte times, type, code, value (linux/input.h).
+/// Size of `struct input_event` on a 64-bit kernel: a 16-byte timestamp, type, code and value (linux/input.h).
 const EVENT_BYTES: usize = 24;
-/// EV_KEY and KEY_POWER (linux/input-event-codes.h).
+/// Type, code and value of a power button press: EV_KEY, KEY_POWER, 1 (linux/input-event-codes.h).
 const KEY_POWER: (u16, u16, i32) = (1, 116, 1);
 
-/// Whether one input event is the power button going down.
 fn is_power_button(event: &[u8; EVENT_BYTES]) -> bool {
     let kind = u16::from_ne_bytes([event[16], event[17]]);
     let code = u16::from_ne_bytes([event[18], event[19]]);
@@ -63,8 +63,8 @@ fn is_power_button(event: &[u8; EVENT_BYTES]) -> bool {
     (kind, code, value) == KEY_POWER
 }
 
-/// Turns the power button into a request to stop, once the kernel has its driver. Every input device is watched; those
-/// that are not buttons never send the event.
+/// Turns the power button into a stop request. Call this after its driver is loaded. All input devices are watched,
+/// since only a button sends the event.
 pub fn watch_buttons(handle: &Handle) {
     for entry in fs::read_dir("/dev/input").into_iter().flatten().flatten() {
         if !entry.file_name().to_string_lossy().starts_with("event") {
@@ -72,7 +72,7 @@ pub fn watch_buttons(handle: &Handle) {
         }
         let Ok(file) = fs::File::open(entry.path()) else { continue };
         let _ = rustix::io::ioctl_fionbio(&file, true);
-        // SAFETY: a `File` has one descriptor for its whole life, and closes it only when the `AsyncFd` drops it.
+        // SAFETY: a `File` keeps the same descriptor until it is dropped, and the `AsyncFd` owns it.
         #[allow(unsafe_code)]
         let Ok(device) = (unsafe { tokio::io::unix::AsyncFd::register(file) }) else { continue };
         let handle = handle.clone();
@@ -92,11 +92,13 @@ pub fn watch_buttons(handle: &Handle) {
     }
 }
 
-/// Kills the remaining processes, syncs, unmounts, and ends the machine. Returns only if the kernel does not obey: in a
-/// namespace it ends init by HUP (reboot) or INT (power off), which the machine's supervisor reads.
+/// Kills the remaining processes, syncs and unmounts disks, and powers off or reboots. Returns only if reboot(2) fails.
+///
+/// In a PID namespace the kernel kills init with SIGHUP for a reboot or SIGINT for a power-off, which the machine's
+/// supervisor interprets.
 pub async fn leave(stop: Stop, mode: Mode) {
     end_stragglers().await;
-    // This may take long on a slow disk; the agent still answers.
+    // This can take long on a slow disk, so keep the agent responsive.
     blocking(move || {
         rustix::fs::sync();
         unmount_all(mode);
@@ -107,14 +109,14 @@ pub async fn leave(stop: Stop, mode: Mode) {
         Stop::Reboot(_) => RebootCommand::Restart,
     };
     if getpid() != Pid::INIT {
-        // Only in tests: reboot(2) would end the machine that tests run on.
+        // This only happens in tests, where reboot(2) would take down the test host.
         return;
     }
     let error = reboot(command);
     say(format_args!("reboot: {error:?}"));
 }
 
-/// Every process except this one and kernel threads.
+/// Returns all processes except this one and kernel threads.
 fn others() -> Vec<Pid> {
     let me = getpid();
     fs::read_dir("/proc")
@@ -123,7 +125,7 @@ fn others() -> Vec<Pid> {
         .flatten()
         .filter_map(|e| e.file_name().to_str()?.parse().ok().and_then(Pid::from_raw))
         .filter(|pid| *pid != me)
-        // Kernel threads and zombies have no memory and so no command line.
+        // Kernel threads and zombies have an empty command line.
         .filter(|pid| {
             fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).is_ok_and(|c| !c.is_empty())
         })
@@ -150,22 +152,21 @@ async fn end_stragglers() {
     }
 }
 
-/// Whether a process belongs to a pod and handles SIGTERM.
+/// Returns whether a process belongs to a pod and handles SIGTERM.
 fn finishes(pid: &Pid) -> bool {
     let read =
         |name: &str| fs::read_to_string(format!("/proc/{}/{name}", pid.as_raw_nonzero())).unwrap_or_default();
     read("cgroup").contains("/kubepods") && handles_term(&read("status"))
 }
 
-/// Whether a process has a handler for SIGTERM, by its `/proc/PID/status` (proc_pid_status(5)): a mask in hexadecimal digits
-/// with a bit for each signal from 1 on.
+/// Returns whether the `SigCgt` mask in `/proc/PID/status` includes SIGTERM; see proc_pid_status(5).
 fn handles_term(status: &str) -> bool {
     let caught = status.lines().find_map(|l| l.strip_prefix("SigCgt:"));
     let mask = caught.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
     mask & 1 << (Signal::TERM.as_raw() - 1) != 0
 }
 
-/// Unmounts filesystems with state on disks, last mounted first; a root on a disk is made read-only.
+/// Unmounts disk filesystems in reverse order and remounts the root read-only.
 fn unmount_all(mode: Mode) {
     if getpid() != Pid::INIT {
         return;
@@ -177,7 +178,7 @@ fn unmount_all(mode: Mode) {
     }
     let _ = mount_remount("/", MountFlags::RDONLY, c"");
     if mode == Mode::Vm {
-        // The filesystem under the overlay has no path; this makes the kernel remount all filesystems read-only.
+        // The filesystem under the overlay has no path, so use SysRq to remount everything read-only.
         let _ = fs::write("/proc/sysrq-trigger", "u");
     }
     rustix::fs::sync();
@@ -189,7 +190,7 @@ mod tests {
 
     #[test]
     fn a_handler_is_seen() {
-        // Those of a shell with `trap … TERM`, and of `sleep`.
+        // The masks of a shell with `trap … TERM`, and of `sleep`.
         assert!(handles_term("Name:\tsh\nSigIgn:\t0000000000000000\nSigCgt:\t0000000000014002\n"));
         assert!(!handles_term("SigCgt:\t0000000000000000\n") && !handles_term(""));
     }
@@ -202,7 +203,7 @@ mod tests {
         event[20..24].copy_from_slice(&1i32.to_ne_bytes());
         assert!(is_power_button(&event));
         event[20] = 0;
-        assert!(!is_power_button(&event), "the button going up");
+        assert!(!is_power_button(&event), "releasing the button is ignored");
         event[18] = 30;
         assert!(!is_power_button(&event));
     }

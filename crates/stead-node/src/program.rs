@@ -1,7 +1,7 @@
-//! A machine's one program: run as whom, where and with what streams, as a container runtime would have it.
+//! Runs a machine's main program with a given user, working directory and stdio, like a container runtime.
 //!
-//! `stead-node as USER DIR -- PROGRAM…` becomes the program. `stead-node main …` runs it on the serial console, and powers the machine
-//! off when it has ended. Both are started through `/proc/1/exe`: an image needs to have nothing of Stead's.
+//! `stead-node as USER DIR -- PROGRAM…` executes the program. `stead-node main …` runs it on the serial console and
+//! powers the machine off when it exits. Both are started through `/proc/1/exe`, so the image needs no Stead files.
 
 use rustix::{
     fs::{fchown, fstat, makedev},
@@ -17,14 +17,14 @@ use std::{
     process::{Command, ExitCode},
 };
 
-/// The serial console of a virtual machine.
+/// The serial console of a VM.
 const CONSOLE: &str = "/dev/ttyS0";
-/// What init itself prints to.
+/// The stdout of init.
 const LOG: &str = "/proc/1/fd/1";
-/// What `HOME` is for root, and in a node's usual environment.
+/// Root's home directory, which is the default `HOME` on a node.
 const ROOT_HOME: &str = "/root";
 
-/// Somebody to run as.
+/// The credentials to run with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct User {
     uid: u32,
@@ -35,8 +35,8 @@ struct User {
 }
 
 impl User {
-    /// `NAME`, `UID`, or either with `:GROUP`; empty for root. As runtimes do: who is in no file has group 0, and a group that is
-    /// named is the only one.
+    /// Resolves `NAME` or `UID`, optionally followed by `:GROUP`. An empty string means root. As in container runtimes,
+    /// an unlisted user gets group 0, and an explicit group disables supplementary groups.
     fn find(wanted: &str, passwd: &str, group: &str) -> Result<Self, String> {
         let (name, own_group) = match wanted.split_once(':') {
             Some((name, group)) => (name, Some(group).filter(|group| !group.is_empty())),
@@ -51,9 +51,9 @@ impl User {
         });
         let uid = match &listed {
             Some(user) => {
-                number(user.get(2)).ok_or_else(|| format!("/etc/passwd gives user {name} no number"))?
+                number(user.get(2)).ok_or_else(|| format!("user {name} has no valid UID in /etc/passwd"))?
             }
-            None => name.parse().map_err(|_| format!("the image has no user {name}"))?,
+            None => name.parse().map_err(|_| format!("user {name} not found in the image"))?,
         };
         let mut gid = listed.as_ref().and_then(|user| number(user.get(3))).unwrap_or(0);
         let mut groups = Vec::new();
@@ -61,9 +61,9 @@ impl User {
             let listed =
                 group.lines().map(fields).find(|group| group.first().is_some_and(|name| name == wanted));
             gid = match (listed, wanted.parse()) {
-                (Some(group), _) => number(group.get(2)).ok_or("/etc/group is damaged")?,
+                (Some(group), _) => number(group.get(2)).ok_or("/etc/group contains an invalid GID")?,
                 (None, Ok(gid)) => gid,
-                (None, Err(_)) => return Err(format!("the image has no group {wanted}")),
+                (None, Err(_)) => return Err(format!("group {wanted} not found in the image")),
             };
         } else if let Some(user) = listed.as_ref().and_then(|user| user.first()) {
             let member =
@@ -76,25 +76,25 @@ impl User {
     }
 }
 
-/// Becomes the program. Returns only when that fails: with 127 if there is none, else with 126.
+/// Executes the program. Returns only on failure: 127 if it is not found, 126 otherwise.
 pub fn become_program(user: &str, directory: &str, command: &[&str]) -> ExitCode {
     let fail = |why: String| {
         eprintln!("stead: {why}");
         ExitCode::from(126)
     };
-    let [program, arguments @ ..] = command else { return fail("there is no program to run".to_owned()) };
+    let [program, arguments @ ..] = command else { return fail("no program specified".to_owned()) };
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let user = match User::find(user, &read("/etc/passwd"), &read("/etc/group")) {
         Ok(user) => user,
         Err(why) => return fail(why),
     };
-    // Runtimes make it when the image has none.
+    // Container runtimes also create a missing working directory.
     let entered = fs::create_dir_all(directory).and_then(|()| std::env::set_current_dir(directory));
     if let Err(e) = entered {
-        return fail(format!("cannot enter {directory}: {e}"));
+        return fail(format!("cannot change directory to {directory}: {e}"));
     }
     let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
-    // It may open what it has been given again, as `/dev/stdout`. The null device is everybody's already.
+    // Let the user reopen its streams, as `/dev/stdout` for example. The null device is already world-writable.
     for stream in [stdin().as_fd(), stdout().as_fd(), stderr().as_fd()] {
         let is_null = fstat(stream).is_ok_and(|about| about.st_rdev == makedev(1, 3));
         if user.uid != 0 && !is_null {
@@ -106,12 +106,12 @@ pub fn become_program(user: &str, directory: &str, command: &[&str]) -> ExitCode
         .and_then(|()| set_thread_res_gid(gid, gid, gid))
         .and_then(|()| set_thread_res_uid(uid, uid, uid));
     if let Err(e) = became {
-        return fail(format!("cannot become user {}: {e}", user.uid));
+        return fail(format!("cannot switch to user {}: {e}", user.uid));
     }
     let mut command = Command::new(program);
     command.args(arguments);
     if user.uid != 0 {
-        // The names that whoever starts it has by itself.
+        // Drop the values inherited from the root environment.
         for name in ["USER", "LOGNAME"] {
             if std::env::var_os(name).is_some_and(|value| value == "root") {
                 command.env_remove(name);
@@ -126,16 +126,16 @@ pub fn become_program(user: &str, directory: &str, command: &[&str]) -> ExitCode
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
 }
 
-/// Runs the program on the console, and powers the machine off once it has ended.
+/// Runs the program on the console and powers the machine off when it exits.
 pub fn run_main(words: &[&str]) -> ExitCode {
     let ended = Command::new("/proc/self/exe").arg("console").args(words).status();
     let code = match &ended {
         Ok(status) => {
-            say(&format!("the machine's program has ended: {status}"));
+            say(&format!("the main program exited: {status}"));
             status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
         }
         Err(e) => {
-            say(&format!("cannot start the machine's program: {e}"));
+            say(&format!("cannot start the main program: {e}"));
             1
         }
     };
@@ -151,15 +151,12 @@ fn say(what: &str) {
     let _ = console.and_then(|mut console| console.write_all(format!("stead-node: {what}{end}").as_bytes()));
 }
 
-/// Whether there is a serial line: a machine on its host's kernel has none.
+/// Returns whether a serial console exists. A namespace machine has none.
 fn has_console() -> bool {
     Path::new(CONSOLE).exists()
 }
 
-/// Takes the console as its terminal, or writes to the console's log where there is none.
-///
-/// # Errors
-/// There is none.
+/// Makes the serial console the controlling terminal and stdio. Without one, output goes to init's stdout.
 pub fn take_console() -> io::Result<()> {
     setsid()?;
     if !has_console() {

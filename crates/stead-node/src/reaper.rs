@@ -1,7 +1,7 @@
-//! The only place that waits for child processes.
+//! Starts and reaps all child processes.
 //!
-//! PID 1 inherits every orphan, so `waitpid(-1)` must be called, and then nothing else may wait for its own child:
-//! every process of the node is started by [`Reaper::spawn`], which reports its end through a channel.
+//! PID 1 inherits every orphan and must call `waitpid(-1)`, so no other code may wait for a child. Start processes with
+//! [`Reaper::spawn`], which delivers the exit status through a channel.
 
 use rustix::process::{Pid, WaitOptions, WaitStatus, wait, waitpid};
 use std::{
@@ -12,24 +12,23 @@ use std::{
 };
 use tokio::{signal::unix::SignalKind, sync::oneshot};
 
-/// How a process ended.
+/// How a process exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// With this exit code.
+    /// It exited with this code.
     Code(i32),
-    /// By this signal.
+    /// It was killed by this signal.
     Signal(i32),
 }
 
 impl Exit {
-    /// The shell's exit code: the code, or 128 + signal.
+    /// Returns the exit code as a shell reports it, which is 128 plus the number for a signal.
     pub fn shell_code(self) -> i32 {
         match self {
             Self::Code(c) => c,
             Self::Signal(s) => 128 + s,
         }
     }
-    /// Whether it exited 0.
     pub fn success(self) -> bool {
         self == Self::Code(0)
     }
@@ -43,31 +42,27 @@ impl std::fmt::Display for Exit {
     }
 }
 
-/// A started process. Never call `wait` on `child`: only take its pipes, and send signals by `pid`.
+/// A running process. Never call `wait` on `child`; send signals through `pid`.
 #[derive(Debug)]
 pub struct Running {
-    /// Process id.
     pub pid: Pid,
-    /// For `stdin`, `stdout`, `stderr` only.
+    /// Only use this to take the stdio pipes.
     pub child: Child,
-    /// Resolves when the process has ended and been reaped.
+    /// Resolves when the process has exited and been reaped.
     pub exit: oneshot::Receiver<Exit>,
 }
 
 type Table = Arc<Mutex<HashMap<Pid, oneshot::Sender<Exit>>>>;
 
-/// Starts processes and reaps them. Clones share one table.
+/// Starts and reaps processes. Clones share one process table.
 #[derive(Debug, Clone)]
 pub struct Reaper {
     table: Table,
 }
 
 impl Reaper {
-    /// Starts reaping, in the current tokio runtime. `orphans`: reap every child, for PID 1; otherwise only those
-    /// started here, for tests, where other code has children too.
-    ///
-    /// # Errors
-    /// The SIGCHLD handler cannot be installed.
+    /// Starts reaping on the current tokio runtime. PID 1 sets `orphans` to reap every child. Tests leave it unset, so
+    /// that children of other code are not affected.
     pub fn start(orphans: bool) -> io::Result<Self> {
         let table = Table::default();
         let mut signals = tokio::signal::unix::signal(SignalKind::child())?;
@@ -81,10 +76,7 @@ impl Reaper {
         Ok(Self { table })
     }
 
-    /// Starts a process. The table is locked meanwhile, so that a process that ends at once is not missed.
-    ///
-    /// # Errors
-    /// As [`Command::spawn`].
+    /// Starts a process. The table stays locked meanwhile, so that an immediate exit is not missed.
     pub fn spawn(&self, command: &mut Command) -> io::Result<Running> {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         let child = command.spawn()?;

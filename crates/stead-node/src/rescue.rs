@@ -1,18 +1,18 @@
-//! The state of a node whose boot failed: the agent answers, and the console repeats the reason.
+//! Rescue mode for a node whose boot failed: the agent stays available, and the console repeats the reason.
 
 use crate::handle::{Handle, say};
 use std::{io::Write, time::Duration};
 use stead_model::{NodeSpec, names::ClusterName, names::NodeName};
 
-/// Pause between two lines on the console: frequent enough to be seen, rare enough for a short log.
+/// Interval between console messages: frequent enough to be noticed without flooding the log.
 const PAUSE: Duration = Duration::from_secs(30);
 
-/// Repeats on the console why the node is in rescue, until it is stopped.
+/// Prints the rescue reason to the console periodically until the node stops.
 pub async fn keep_telling(handle: Handle, why: String) {
     loop {
         say(format_args!("RESCUE: {why}"));
         say(format_args!(
-            "the boot failed; the agent answers if the spec has certificates; SIGTERM ends the node"
+            "the boot failed; the agent is available if the node spec has certificates; send SIGTERM to stop the node"
         ));
         let _ = std::io::stderr().flush();
         tokio::select! {
@@ -22,7 +22,7 @@ pub async fn keep_telling(handle: Handle, why: String) {
     }
 }
 
-/// The spec of a node without one.
+/// Returns a placeholder spec for a node that could not read its own.
 pub fn nameless() -> Option<NodeSpec> {
     Some(NodeSpec {
         schema: 1,

@@ -1,4 +1,4 @@
-//! The second stage: PID 1 in the node's root, from network to the ordered stop.
+//! The second boot stage: starts the network, agent, disks, services and engine, and later shuts them down in order.
 
 use crate::{
     api,
@@ -42,30 +42,27 @@ use stead_model::{
 use stead_os::mountinfo;
 use tokio::sync::oneshot;
 
-/// Directory of logs.
 const LOG_DIR: &str = "/var/log/stead";
-/// How long the boot waits for a first DHCP lease before it continues without.
+/// How long the boot waits for the first DHCP leases before continuing without them.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Nice value of work that nothing waits for.
+/// Nice value for background work.
 const YIELDING: i32 = 10;
-/// Part of the stop's deadline reserved for syncing and unmounting.
+/// Part of the stop deadline that is reserved for syncing and unmounting.
 const LAST_STEPS: Duration = Duration::from_secs(2);
-/// The longest that an engine may take to prepare for its end.
+/// Maximum time for an engine to save its state before shutdown.
 const ENGINE_ENDS: Duration = Duration::from_secs(10);
 
-/// Runs the node until it is asked to stop, and stops it. Returns only outside PID 1, or if the kernel does not obey.
-///
-/// # Errors
-/// The runtime or the reaper cannot be created, without which nothing works.
+/// Runs the node until a stop is requested, then stops it. Returns only outside PID 1, if reboot(2) fails, or if the
+/// runtime cannot be created.
 pub fn node(state: BootState) -> io::Result<()> {
     if state.mode == Mode::Namespace {
-        // The clock is the host's, and no namespace hides it. What the node starts loses the right to set it.
+        // The clock is shared with the host, so prevent child processes from setting it.
         let _ = remove_capability_from_bounding_set(CapabilitySet::SYS_TIME);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let done = catch_unwind(AssertUnwindSafe(|| runtime.block_on(live(state))));
-    // Not dropped: that would wait for threads of its pool, which may hang on a dead disk, and a panic must lead to
-    // rescue.
+    // Dropping the runtime would wait for its blocking threads, which may hang on a dead disk and keep a panic from
+    // reaching rescue mode.
     runtime.shutdown_background();
     done.unwrap_or_else(|panic| resume_unwind(panic))
 }
@@ -78,13 +75,13 @@ async fn live(mut state: BootState) -> io::Result<()> {
     power::listen(&handle);
     if let Some(slots) = state.bare.as_ref().and_then(|bare| bare.slots.clone()) {
         if let Err(e) = slots.publish() {
-            handle.warn(format!("images cannot be changed: {e}"));
+            handle.warn(format!("A/B updates are unavailable: {e}"));
         }
         tokio::spawn(slots::watch(slots, handle.clone()));
     }
     let booted = tokio::select! {
         booted = boot(&state, &handle) => booted,
-        // A stop during the boot interrupts it; no service has been started yet.
+        // A stop request interrupts the boot. No service has started yet.
         _ = handle.stop_requested() => Booted::default(),
     };
     let why = state.rescue.clone().or_else(|| booted.failed.clone());
@@ -111,12 +108,12 @@ fn new_handle(state: &BootState, reaper: Reaper) -> io::Result<Handle> {
     Ok(handle)
 }
 
-/// The result of the boot.
+/// What the boot has started.
 #[derive(Default)]
 struct Booted {
     supervisor: Option<Supervisor>,
     engine: Option<Arc<dyn Engine>>,
-    /// Why the node is in rescue although its root was made.
+    /// The reason for entering rescue mode after the root was mounted.
     failed: Option<String>,
 }
 
@@ -146,7 +143,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     for (key, value) in &system.sysctl {
         match sysctl::set(key, &value.0, in_namespace) {
             Err(why) if spec.system.sysctl.contains_key(key) => handle.warn_unmet(why),
-            // Images are made for machines of any kind.
+            // An image's sysctls may not apply to every kind of machine, so this is only a plain warning.
             Err(why) => handle.warn(why),
             Ok(()) => {}
         }
@@ -177,7 +174,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         contract::fulfil(Path::new(facts.directory), in_namespace, handle).await;
     }
     if let Some(engine) = &engine {
-        // In the engine's directory, which is mounted by now.
+        // This must follow the mount of the engine's directory.
         Arc::clone(engine).prepare().await;
     }
     warn_of_lost_state(state, &outcomes, handle);
@@ -202,7 +199,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     Booted { supervisor: Some(supervisor), engine, failed: None }
 }
 
-/// The image's system spec with the additions of the node spec.
+/// Returns the image's system spec, merged with the node spec's additions.
 fn system_spec(spec: &NodeSpec) -> Result<SystemSpec, String> {
     let image = match fs::read_to_string(SYSTEM_SPEC_PATH) {
         Ok(text) => {
@@ -219,7 +216,7 @@ fn system_spec(spec: &NodeSpec) -> Result<SystemSpec, String> {
 fn set_hostname(spec: &NodeSpec, system: &SystemSpec, handle: &Handle) {
     let hostname = system.hostname.as_deref().unwrap_or(spec.name.as_str());
     if let Err(e) = rustix::system::sethostname(hostname.as_bytes()) {
-        handle.warn(format!("hostname {hostname} not set: {e}"));
+        handle.warn(format!("cannot set the hostname to {hostname}: {e}"));
     }
     let texts = [
         ("/etc/hostname", format!("{hostname}\n")),
@@ -228,12 +225,12 @@ fn set_hostname(spec: &NodeSpec, system: &SystemSpec, handle: &Handle) {
     ];
     for (path, text) in texts {
         if let Err(e) = files::write(Path::new(path), &text) {
-            handle.warn(format!("{path} not written: {e}"));
+            handle.warn(format!("cannot write {path}: {e}"));
         }
     }
 }
 
-/// Returns a receiver of the first lease for each interface with DHCP.
+/// Configures the network. Returns a receiver for the first lease of each DHCP interface.
 async fn set_up_network(spec: &NodeSpec, state: &BootState, handle: &Handle) -> Vec<dhcp::FirstLease> {
     let netlink = match Netlink::open() {
         Ok(netlink) => netlink,
@@ -267,11 +264,11 @@ async fn wait_for_leases(leases: Vec<dhcp::FirstLease>, handle: &Handle) {
         }
     };
     if tokio::time::timeout(LEASE_TIMEOUT, all).await.is_err() {
-        handle.warn(format!("no DHCP lease after {} s; still asking", LEASE_TIMEOUT.as_secs()));
+        handle.warn(format!("no DHCP lease after {} s; retrying in the background", LEASE_TIMEOUT.as_secs()));
     }
 }
 
-/// Modules of the initrd that the agent does not need.
+/// Modules from the initrd that the agent does not need.
 struct LaterModules(Vec<Module>);
 
 impl LaterModules {
@@ -280,7 +277,7 @@ impl LaterModules {
         blocking(move || modules::load(&modules)).await.into_iter().for_each(|error| handle.warn(error));
     }
 
-    /// Loads them in a low-priority thread, once the agent listens or never will.
+    /// Loads the modules on a low-priority thread, once the agent is listening or has failed to start.
     async fn load_after(self, listening: oneshot::Receiver<()>, handle: Handle, mode: Mode) {
         let _ = listening.await;
         let loaded = blocking(move || {
@@ -290,17 +287,17 @@ impl LaterModules {
         });
         loaded.await.into_iter().for_each(|error| handle.warn(error));
         if mode == Mode::Vm {
-            // The buttons' driver is among the modules.
+            // The power button's driver is one of these modules.
             power::watch_buttons(&handle);
         }
     }
 }
 
-/// Returns a receiver that resolves when the agent listens; its sender is dropped when there is no agent.
+/// Starts the agent. The returned receiver resolves when it is listening, or fails if there is no agent.
 fn serve_agent(spec: &NodeSpec, handle: &Handle, engine: Option<Arc<dyn Engine>>) -> oneshot::Receiver<()> {
     let (tell, listening) = oneshot::channel();
     let Some(agent) = spec.agent.clone() else {
-        handle.note(EventKind::Agent, "no agent: the node spec asks for none");
+        handle.note(EventKind::Agent, "no agent: the node spec does not configure one");
         return listening;
     };
     let handle = handle.clone();
@@ -328,13 +325,13 @@ fn load_modules(facts: &EngineFacts, handle: &Handle) {
     }
 }
 
-/// Engines cannot keep instances on overlayfs. If no disk is mounted there, their directory is put on the data disk
-/// under the root or, without one, in memory.
+/// Mounts the engine's directory from the root's data disk, or as tmpfs, unless a disk is already mounted there.
+/// Engines cannot store instances on overlayfs.
 async fn keep_engine_off_overlay(state: &BootState, facts: &'static EngineFacts, handle: &Handle) {
     let upper = state.upper.clone();
     let mounted = blocking(move || mount_engine_folder(Path::new(facts.directory), upper.as_ref()));
     if let Err(e) = mounted.await {
-        handle.warn(format!("{}: no filesystem for the engine: {e}", facts.directory));
+        handle.warn(format!("cannot mount a filesystem for the engine on {}: {e}", facts.directory));
     }
 }
 
@@ -362,7 +359,8 @@ fn bind_from_data_disk(device: &Path, folder: &Path) -> io::Result<()> {
     Ok(mount_bind(&source, folder)?)
 }
 
-/// Why the engine must not start: the disk with its state is there, and cannot be used. Without it, it would begin a new cluster.
+/// Returns an error message if the disk with the engine's state is present but unusable. Starting without it would form
+/// a new cluster.
 fn unusable_state(rules: &[DiskRule], outcomes: &[DiskStatus], directory: &str) -> Option<String> {
     let holds_state = |rule: &DiskRule| {
         rule.mount.as_deref() == Some(directory) || rule.binds.values().any(|bound| bound == directory)
@@ -372,7 +370,8 @@ fn unusable_state(rules: &[DiskRule], outcomes: &[DiskStatus], directory: &str) 
         of_rules.into_iter().find(|(rule, o)| holds_state(rule) && o.outcome == DiskOutcome::Refused)?;
     let device = disk.device.as_deref().unwrap_or_default();
     Some(format!(
-        "disk {} has the state of this node's engine, which does not start without it: {}. `e2fsck -p {device}` here repairs a filesystem with errors; then reboot",
+        "the engine cannot start because disk {}, which holds its state, is unusable: {}. If the \
+         filesystem has errors, run `e2fsck -p {device}` on this node and reboot",
         disk.name, disk.detail
     ))
 }
@@ -385,7 +384,7 @@ fn warn_of_lost_state(state: &BootState, outcomes: &[DiskStatus], handle: &Handl
     }
 }
 
-/// Stops services in order, within the deadline, then the node.
+/// Stops the services in order within the deadline, then powers off or reboots.
 async fn end(handle: &Handle, stop: Stop, Booted { supervisor, engine, .. }: Booted, mode: Mode) {
     handle.set_phase(NodePhase::Stopping);
     let (word, deadline) = match stop {
@@ -397,7 +396,7 @@ async fn end(handle: &Handle, stop: Stop, Booted { supervisor, engine, .. }: Boo
     if let Some(supervisor) = supervisor {
         let until = Instant::now() + deadline.saturating_sub(LAST_STEPS).max(deadline / 2);
         if let Some(engine) = engine {
-            // Without a majority it never answers.
+            // An engine without quorum never responds.
             let ends = tokio::time::timeout(ENGINE_ENDS.min(deadline / 4), engine.end());
             if let Ok(Err(e)) = ends.await {
                 handle.warn(crate::chain(&e));
@@ -436,7 +435,7 @@ mod tests {
         };
         assert!(with([DiskOutcome::Found, DiskOutcome::Refused]).unwrap().contains("e2fsck -p /dev/vde"));
         assert_eq!(with([DiskOutcome::Refused, DiskOutcome::Found]), None);
-        // There need not be one.
+        // A missing data disk is allowed.
         assert_eq!(with([DiskOutcome::Found, DiskOutcome::Missing]), None);
     }
 }

@@ -1,7 +1,8 @@
-//! The two images on a bare machine's disk: which one runs, which one boots next, and how a new one gets there.
+//! A/B image updates on a bare-metal boot disk.
 //!
-//! A new image boots once. It stays when the node is well and its operator reaches it; else the old one boots again ([`verdict`]). Nothing
-//! of that is needed to fall back: GRUB takes the choice of the new image back before it tries it.
+//! A new image is written to the inactive slot and booted once on trial. It is marked good when the node is healthy and
+//! an operator has contacted it; otherwise the node reboots into the old image. See [`verdict`]. The fallback works
+//! even if this code never runs, because GRUB clears the trial flag before booting the new image.
 
 use crate::{
     blocking::blocking,
@@ -27,106 +28,85 @@ use stead_model::{
     metal::{Choice, Contents, Slot, SlotStatus},
 };
 
-/// Where the node's first process leaves [`Slots`] for the others.
+/// File in which PID 1 publishes [`Slots`] for other `stead-node` processes.
 const PATH: &str = "/run/stead/slots.json";
-/// The beginning of an image, written last: without it, nothing can read the rest.
+/// Size of the image header, which is written last so that a partial image cannot be mounted.
 const BEGINNING: usize = 4096;
-/// Pieces in which an image is written, in bytes.
+/// Size of each write, in bytes.
 const PIECE: usize = 1 << 20;
-/// The state's partition is read whole: no other one is meant.
+/// Maximum number of bytes read from the state partition.
 const MOST_STATE: u64 = 16 << 20;
 
-/// How long a node may take until it is well with a new image, and somebody has reached it: Kubernetes and slow disks take minutes.
+/// Time for a new image to become healthy and be contacted. Kubernetes and slow disks can take minutes.
 const TRIAL: Duration = Duration::from_secs(600);
-/// How long a node says why it failed before it boots the old image: an operator's next question comes within a second.
+/// Delay before rolling back, so that a polling client can read the reason.
 const LAST_WORDS: Duration = Duration::from_secs(10);
-/// How long its services have to end then.
+/// Time for services to stop before a rollback.
 const GRACE: Duration = Duration::from_secs(25);
-/// Pause between two looks at the node.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The slots of the disk that the node was booted from.
+/// The A/B slots of the node's boot disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slots {
-    /// The one that runs.
+    /// The active slot.
     pub running: Slot,
-    /// What it has, if it can be read.
+    /// The active slot's image description, if it is readable.
     pub contents: Option<Contents>,
-    /// The partition with the choice.
+    /// The partition that stores the boot choice.
     pub state: PathBuf,
-    /// The partition of the other slot.
+    /// The inactive slot's partition.
     pub other: PathBuf,
 }
 
-/// An image was not installed. The one that runs boots again, whatever the reason.
+/// An A/B slot operation failed. After a failed install, the running image boots next.
 #[derive(Debug, thiserror::Error)]
 pub enum SlotError {
-    /// The node was not booted from such a disk.
-    #[error("this node has no slots for images: it was not booted from a disk that `stead image disk` made")]
+    #[error("this node has no A/B slots: it was not booted from a disk created by `stead image disk`")]
     NoSlots,
-    /// Reading or writing failed.
     #[error("cannot {what} {device}")]
     Device {
-        /// What was tried, a verb.
+        /// The operation, as a verb phrase.
         what: &'static str,
-        /// Where.
         device: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The partition has no choice of a slot.
-    #[error("{0} does not say which image boots")]
+    #[error("no boot slot selection found on {0}")]
     NoChoice(PathBuf),
-    /// The new image must wait.
+    /// An image cannot be installed right now.
     #[error("{0}")]
     Refused(&'static str),
-    /// It does not fit.
-    #[error("the image has {size} bytes, and the slot {room}")]
+    #[error("the image ({size} bytes) does not fit in the slot ({room} bytes)")]
     TooLarge {
-        /// The image's.
         size: u64,
-        /// The slot's.
         room: u64,
     },
-    /// Other bytes arrived than were sent.
-    #[error("the image arrived damaged: its digest is {found}, not {wanted}")]
+    #[error("the image was corrupted in transit: its digest is {found}, expected {wanted}")]
     Damaged {
-        /// Of what arrived.
         found: Digest,
-        /// Of what was sent.
         wanted: Digest,
     },
 }
 
 impl Slots {
-    /// Those of this node.
-    ///
-    /// # Errors
-    /// [`SlotError::NoSlots`].
+    /// Loads the slots that PID 1 published.
     pub fn of_this_node() -> Result<Self, SlotError> {
         let text = fs::read(PATH).map_err(|_| SlotError::NoSlots)?;
         serde_json::from_slice(&text).map_err(|_| SlotError::NoSlots)
     }
 
-    /// Leaves them for [`Slots::of_this_node`].
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// Publishes the slots for [`Slots::load`].
     pub fn publish(&self) -> io::Result<()> {
         files::replace(Path::new(PATH), &serde_json::to_vec(self)?)
     }
 
-    /// The present state.
-    ///
-    /// # Errors
-    /// The disk cannot be read.
+    /// Reads the current boot choice from disk.
     pub fn status(&self) -> Result<SlotStatus, SlotError> {
         let (_, choice) = self.read_choice()?;
         Ok(SlotStatus { running: self.running, choice, contents: self.contents.clone() })
     }
 
-    /// Where the choice is in its partition, and what it is.
+    /// Returns the boot choice and its offset in the state partition.
     fn read_choice(&self) -> Result<(u64, Choice), SlotError> {
         let mut bytes = Vec::new();
         let file = File::open(&self.state).map_err(self.at_state("open"))?;
@@ -135,7 +115,7 @@ impl Slots {
         found.ok_or_else(|| SlotError::NoChoice(self.state.clone()))
     }
 
-    /// Changes the choice in its place. It is in one sector, which a disk writes whole or not at all.
+    /// Overwrites the boot choice in place. It fits in one sector, so the write is atomic.
     fn choose(&self, choice: Choice) -> Result<(), SlotError> {
         let (at, _) = self.read_choice()?;
         let file = File::options().write(true).open(&self.state).map_err(self.at_state("open"))?;
@@ -149,10 +129,10 @@ impl Slots {
         move |source| SlotError::Device { what, device, source }
     }
 
-    /// Writes a new image to the slot that does not run, and has it tried at the next boot.
+    /// Writes an image to the inactive slot and selects it for a trial at the next boot.
     ///
     /// # Errors
-    /// [`SlotError`]. A refused image changes nothing; after a failed transfer the running image boots next.
+    /// A rejected image changes nothing. After a failed transfer, the running image boots next.
     pub fn install(&self, image: &mut impl Read, size: u64, digest: &Digest) -> Result<(), SlotError> {
         let at = |what| {
             let device = self.other.clone();
@@ -166,11 +146,11 @@ impl Slots {
         }
         let (_, choice) = self.read_choice()?;
         let next = choice.try_other(self.running).map_err(SlotError::Refused)?;
-        let room = device.seek(SeekFrom::End(0)).map_err(at("look at"))?;
+        let room = device.seek(SeekFrom::End(0)).map_err(at("get the size of"))?;
         if size > room {
             return Err(SlotError::TooLarge { size, room });
         }
-        // From here on the other slot's image is incomplete.
+        // Cancel any pending trial, because the inactive slot is about to be overwritten.
         self.choose(Choice::settle(self.running))?;
         device.write_all_at(&[0; BEGINNING], 0).and_then(|()| device.sync_all()).map_err(at("write"))?;
         let mut beginning = Vec::new();
@@ -204,40 +184,39 @@ impl Slots {
     }
 }
 
-/// What becomes of an image that is being tried.
+/// The decision on an image that is on trial.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Verdict {
-    /// It stays.
+    /// Mark the image good.
     Good,
-    /// Not known yet.
     Wait,
-    /// The old one boots again, for this reason.
+    /// Reboot into the old image, for this reason.
     Back(String),
 }
 
-/// Decides. `is_reached`: a client with a certificate of the cluster has asked the agent, or there is no agent to ask. Without that the
-/// node may be well, and out of reach for ever.
+/// Decides on a trial image. A healthy node must also have been contacted, because a broken network would otherwise
+/// leave it permanently unreachable.
 fn verdict(phase: NodePhase, is_reached: bool, since_boot: Duration) -> Verdict {
     match phase {
         NodePhase::Rescue => Verdict::Back("the boot failed".to_owned()),
         NodePhase::Running if is_reached => Verdict::Good,
         NodePhase::Stopping => Verdict::Wait,
         _ if since_boot < TRIAL => Verdict::Wait,
-        NodePhase::Running => Verdict::Back(format!("nobody reached the agent in {} s", TRIAL.as_secs())),
-        _ => Verdict::Back(format!("its services were not ready in {} s", TRIAL.as_secs())),
+        NodePhase::Running => Verdict::Back(format!("no client contacted the agent within {} s", TRIAL.as_secs())),
+        _ => Verdict::Back(format!("its services were not ready within {} s", TRIAL.as_secs())),
     }
 }
 
-/// Decides on the running image, if it is being tried.
+/// Marks the running image good or rolls it back, if it is on trial.
 pub async fn watch(slots: Slots, handle: Handle) {
     let looked = slots.clone();
     match blocking(move || looked.status()).await {
         Ok(status) if status.is_trial() => {}
         Ok(_) => return,
-        Err(e) => return handle.warn(format!("images: {}", crate::chain(&e))),
+        Err(e) => return handle.warn(format!("cannot read the A/B slots: {}", crate::chain(&e))),
     }
     let name = slots.contents.as_ref().map_or("unknown", |contents| contents.name.as_str()).to_owned();
-    handle.note(EventKind::Boot, format!("image {name} is tried in slot {}", slots.running));
+    handle.note(EventKind::Boot, format!("image {name} is on trial in slot {}", slots.running));
     loop {
         let since_boot = Duration::from_millis(handle.uptime_ms());
         match verdict(handle.status().phase, handle.is_reached(), since_boot) {
@@ -245,14 +224,14 @@ pub async fn watch(slots: Slots, handle: Handle) {
             Verdict::Good => {
                 let chosen = blocking(move || slots.choose(Choice::settle(slots.running))).await;
                 return match chosen {
-                    Ok(()) => handle.note(EventKind::Boot, format!("image {name} is well, and stays")),
-                    Err(e) => handle.warn(format!("image {name} is well, but: {}", crate::chain(&e))),
+                    Ok(()) => handle.note(EventKind::Boot, format!("image {name} is healthy and has been marked good")),
+                    Err(e) => handle.warn(format!("image {name} is healthy but cannot be marked good: {}", crate::chain(&e))),
                 };
             }
             Verdict::Back(why) => {
                 handle.note(
                     EventKind::Boot,
-                    format!("image {name} is given up, the one before it boots: {why}"),
+                    format!("rolling back from image {name} to the previous image: {why}"),
                 );
                 tokio::time::sleep(LAST_WORDS).await;
                 return handle.request_stop(Stop::Reboot(GRACE));
@@ -265,7 +244,7 @@ pub async fn watch(slots: Slots, handle: Handle) {
 mod tests {
     use super::*;
 
-    /// Slots in files, with a state as a boot left it.
+    /// Creates file-backed slots with the given boot choice.
     fn slots(dir: &Path, running: Slot, choice: Choice) -> Slots {
         let mut state = vec![0; 8192];
         state[2048..3072].copy_from_slice(&choice.to_block());
@@ -287,14 +266,14 @@ mod tests {
         install(&image, image.len() as u64).unwrap();
         assert!(fs::read(dir.path().join("other")).unwrap()[..image.len()] == image[..]);
         assert_eq!(slots.status().unwrap().choice, Choice { good: Slot::A, once: Some(Slot::B) });
-        // A refused image leaves the installed one pending.
+        // A rejected image leaves the installed one pending.
         assert!(matches!(install(&image, 2 << 20), Err(SlotError::TooLarge { .. })));
         let writer = File::open(dir.path().join("other")).unwrap();
         flock(&writer, FlockOperation::LockExclusive).unwrap();
         assert!(matches!(install(&image, image.len() as u64), Err(SlotError::Refused(_))));
         flock(&writer, FlockOperation::Unlock).unwrap();
         assert_eq!(slots.status().unwrap().choice.once, Some(Slot::B));
-        // One that breaks off takes the place of that one, and is not tried.
+        // A truncated transfer overwrites the pending image and cancels its trial.
         assert!(matches!(install(&image[..50_000], image.len() as u64), Err(SlotError::Damaged { .. })));
         assert_eq!(slots.status().unwrap().choice, Choice::settle(Slot::A));
         assert!(fs::read(dir.path().join("other")).unwrap()[..BEGINNING].iter().all(|b| *b == 0));
@@ -303,14 +282,14 @@ mod tests {
     #[test]
     fn the_old_image_is_kept_while_the_new_one_is_tried() {
         let dir = tempfile::tempdir().unwrap();
-        // B runs, and is not good yet: the other slot has the only image that was ever well.
+        // B is on trial, so slot A holds the only known-good image.
         let slots = slots(dir.path(), Slot::B, Choice::settle(Slot::A));
         assert!(slots.status().unwrap().is_trial());
         let refused = slots.install(&mut &b"x"[..], 1, &digest(b"x")).unwrap_err();
         assert!(matches!(refused, SlotError::Refused(_)), "{refused}");
         slots.choose(Choice::settle(Slot::B)).unwrap();
         assert!(!slots.status().unwrap().is_trial());
-        // Everything else of the filesystem is as it was.
+        // The rest of the state partition is unchanged.
         let state = fs::read(dir.path().join("state")).unwrap();
         assert!(state[..2048].iter().chain(&state[3072..]).all(|b| *b == 0));
     }

@@ -1,5 +1,4 @@
-//! The state that the first stage of a boot passes to the second: in a VM as a value, in a namespace as a file that
-//! only root can read and that is removed once read.
+//! The state that the first boot stage passes to the second: as a value in a VM, and through a file in a namespace.
 
 use crate::{
     handle::say,
@@ -21,94 +20,90 @@ use stead_model::{
     node::NodeSpec,
 };
 
-/// The file between the stages in a namespace. It contains the agent's key, so it has mode 0600 and is removed once
+/// The file that carries the state in a namespace. It contains the agent's key, so it has mode 0600 and is deleted once
 /// read.
 pub const STATE_PATH: &str = "/run/stead/boot.json";
 
-/// Kind of a machine, as far as the boot depends on it.
+/// The kind of machine, as far as it affects the boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// Has its own kernel: VM or metal.
+    /// A VM or bare-metal machine, which runs its own kernel.
     Vm,
-    /// Shares its host's kernel.
+    /// A namespace machine, which shares the host's kernel.
     Namespace,
 }
 
-/// Where the root's changes are written, with the device.
+/// The backing store of the root overlay's writable layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Upper {
-    /// Memory, at most this many bytes; without a limit, half of the memory.
+    /// Memory, with an optional limit in bytes. The default is half of RAM.
     Tmpfs(Option<u64>),
     /// The data disk on this device.
     Disk(PathBuf),
 }
 
-/// What only a bare machine has.
+/// Boot state that is specific to bare metal.
 #[derive(Debug, Clone, Default)]
 pub struct Bare {
-    /// The images on the disk that it was booted from.
+    /// The A/B slots, if the machine booted from disk.
     pub slots: Option<Slots>,
-    /// What the node asks for its spec with, and from where.
+    /// The netboot ticket and DHCP lease with which to fetch the node spec.
     pub ticket: Option<(Ticket, Lease)>,
-    /// The disk, or partition, for what the node keeps.
+    /// The data disk or partition.
     pub data: Option<PathBuf>,
 }
 
-/// The text of a node spec, which has keys.
+/// The text of a node spec. `Debug` hides it, because it contains keys.
 #[derive(Clone)]
 pub struct Given(pub String);
 
 impl std::fmt::Debug for Given {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Given(…)")
+        f.write_str("SpecText(…)")
     }
 }
 
-/// The state of a boot between its stages.
+/// The state passed between the boot stages.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BootState {
-    /// VM or namespace.
     pub mode: Mode,
-    /// Start of the node's init, on the kernel's boot-time clock.
+    /// When init started, on `CLOCK_BOOTTIME`.
     pub started_ns: u64,
-    /// New at each boot.
+    /// A random ID that changes with each boot.
     pub boot_id: String,
     /// The node spec, unless it could not be read.
     pub spec: Option<NodeSpec>,
-    /// Why the root could not be made.
+    /// The reason why the boot failed, if it did.
     pub rescue: Option<String>,
-    /// Events so far.
     pub timeline: Vec<TimelineEvent>,
-    /// Warnings so far.
     pub warnings: Vec<String>,
-    /// Where the root's changes are written.
+    /// `None` until the root is mounted.
     pub upper: Option<Upper>,
-    /// The hardware addresses that its interfaces have and should have, after a fork.
+    /// Pairs of current and new MAC address, for a fork.
     #[serde(skip)]
     pub macs: Vec<(MacAddress, MacAddress)>,
-    /// Neighbours that it never asks for.
+    /// Permanent neighbour entries to add.
     pub neighbours: Vec<stead_model::node::Neighbour>,
-    /// Modules of a VM's initrd that are not loaded yet.
+    /// Modules from the initrd that are not loaded yet.
     #[serde(skip)]
     pub later: Vec<Module>,
-    /// On a bare machine, what it was booted from.
     #[serde(skip)]
     pub bare: Option<Bare>,
-    /// The node spec's text, if the machine was given it over the network.
+    /// The node spec's text, if it was fetched from the netboot server.
     #[serde(skip)]
     pub given: Option<Given>,
 }
 
-/// The present time on the kernel's boot-time clock, which cannot be set.
+/// Returns `CLOCK_BOOTTIME` in nanoseconds.
 pub fn boot_clock_ns() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
     now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs()
 }
 
 impl BootState {
-    /// The state of an init that starts now.
+    /// Creates the state for an init that starts now.
     pub fn new(mode: Mode) -> Self {
         Self {
             mode,
@@ -127,55 +122,48 @@ impl BootState {
         }
     }
 
-    /// Forgets what a template went through: the machine that goes on from it begins here.
+    /// Restarts the timeline after a restore from a boot snapshot.
     pub fn begin_again(&mut self) {
         self.started_ns = boot_clock_ns();
         self.timeline.clear();
-        self.note("went on from a template");
+        self.note("restored from a boot snapshot");
     }
 
-    /// Time since init began.
+    /// Returns the time since init started.
     pub fn elapsed(&self) -> Duration {
         Duration::from_nanos(boot_clock_ns().saturating_sub(self.started_ns))
     }
 
-    /// Start of init, on this process' clock.
+    /// Returns when init started, as an `Instant`.
     pub fn started(&self) -> Instant {
         Instant::now().checked_sub(self.elapsed()).unwrap_or_else(Instant::now)
     }
 
-    /// Notes a stage of the boot.
+    /// Records a boot event and prints it.
     pub fn note(&mut self, event: &str) {
         let at_ms = self.elapsed().as_millis() as u64;
         say(format_args!("[{at_ms:>6} ms] {event}"));
         self.timeline.push(TimelineEvent { at_ms, kind: EventKind::Boot, event: event.to_owned() });
     }
 
-    /// Adds a warning for the operator.
+    /// Records a warning and prints it.
     pub fn warn(&mut self, warning: String) {
         say(format_args!("warning: {warning}"));
         self.warnings.push(warning);
     }
 
-    /// Loads the modules left for later.
     pub fn load_later_modules(&mut self) {
         let modules = std::mem::take(&mut self.later);
         modules::load(&modules).into_iter().for_each(|error| self.warn(error));
     }
 
-    /// Writes the file for the second stage.
-    ///
-    /// # Errors
-    /// It cannot be written.
+    /// Saves the state for the second stage.
     pub fn save(&self) -> io::Result<()> {
         let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(STATE_PATH)?;
         serde_json::to_writer(io::BufWriter::new(file), self).map_err(io::Error::other)
     }
 
-    /// Reads the first stage's file and removes it.
-    ///
-    /// # Errors
-    /// It is missing or malformed.
+    /// Loads the state that the first stage saved, and deletes the file.
     pub fn take() -> io::Result<Self> {
         let text = fs::read(STATE_PATH)?;
         fs::remove_file(STATE_PATH)?;

@@ -1,22 +1,20 @@
-//! Kernel parameters.
+//! Sets sysctls without letting a namespace node change its host.
 //!
-//! Owns the mapping from names to files below `/proc/sys`, which parameters belong to a node in a namespace, and the copies
-//! of the host's parameters that such a node sees instead.
+//! In a namespace node, a host-wide sysctl is shadowed: a private copy is mounted over its file in `/proc/sys`.
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
-/// File of a dotted parameter: `net.ipv4.ip_forward`. A name with `/` is read as by sysctl(8): slashes separate it,
-/// dots stay (`net/ipv4/conf/eth0.5/forwarding`).
+/// Returns the file of a sysctl such as `net.ipv4.ip_forward`. As in sysctl(8), a name with slashes keeps its dots:
+/// `net/ipv4/conf/eth0.5/forwarding`.
 pub fn path(key: &str) -> PathBuf {
     let relative = if key.contains('/') { key.to_owned() } else { key.replace('.', "/") };
     PathBuf::from("/proc/sys").join(relative)
 }
 
-/// Whether the kernel has the parameter once per namespace, so that a namespace node may set it without changing its
-/// host.
+/// Returns whether a sysctl is namespaced, so that a namespace node can set it without affecting the host.
 pub fn is_namespaced(key: &str) -> bool {
     let key = key.replace('/', ".");
     key.starts_with("net.")
@@ -26,19 +24,16 @@ pub fn is_namespaced(key: &str) -> bool {
         || key == "kernel.domainname"
 }
 
-/// Copies of the host's parameters in a namespace node: each is mounted over the parameter.
+/// Directory of the shadow copies in a namespace node.
 pub const SHADOWS: &str = "/run/stead/sysctl";
 
-/// Mounts a copy of the file `path`, kept at `copy`, over it: with this value, or with the one that it has. Does nothing when
-/// there is no such file.
-///
-/// # Errors
-/// The copy cannot be made or mounted.
+/// Bind-mounts `copy` over `path`, filled with `value` or else the current contents. Does nothing if `path` does not
+/// exist.
 pub fn shadow(path: &Path, copy: &Path, value: Option<&str>) -> io::Result<()> {
     let now = match fs::read(path) {
         Ok(now) => now,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        // Some can only be written.
+        // Some sysctls are write-only.
         Err(_) => Vec::new(),
     };
     if let Some(folder) = copy.parent() {
@@ -50,16 +45,16 @@ pub fn shadow(path: &Path, copy: &Path, value: Option<&str>) -> io::Result<()> {
     if new { Ok(rustix::mount::mount_bind(copy, path)?) } else { Ok(()) }
 }
 
-/// Sets a parameter. In a namespace node one of the host's is only shown with this value.
+/// Sets a sysctl. In a namespace node, a host-wide sysctl is only shadowed.
 ///
 /// # Errors
-/// A fragment for a warning: it is missing or refused, or the host's, which has another value.
+/// Fails if the sysctl is missing or rejects the value, or if it is host-wide and the host's value is not sufficient.
 pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), String> {
     let path = path(key);
     let failed = |e: io::Error| format!("sysctl {key} cannot be set to {value}: {e}");
     if !in_namespace || is_namespaced(key) {
         match fs::write(&path, value) {
-            // Also of what is in the network namespace the kernel keeps some for the host alone.
+            // Some `net.*` sysctls can only be set in the host's network namespace.
             Err(e) if in_namespace && e.kind() == io::ErrorKind::PermissionDenied => {}
             done => return done.map_err(failed),
         }
@@ -73,13 +68,13 @@ pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), String> {
     match serves(key, &hosts, value) {
         true => Ok(()),
         false => Err(format!(
-            "sysctl {key} stays {} instead of {value}: it is the host's, and must be set there",
+            "sysctl {key} stays {} instead of {value}: it is host-wide and must be set on the host",
             words(&hosts)
         )),
     }
 }
 
-/// Whether the host's value does what was asked for: it is the same, or a greater limit.
+/// Returns whether the host's value is equal to the desired one, or is a higher limit.
 fn serves(key: &str, hosts: &str, wanted: &str) -> bool {
     let (hosts, wanted) = (words(hosts), words(wanted));
     let number = |text: &str| text.parse::<u64>().ok();
@@ -88,7 +83,7 @@ fn serves(key: &str, hosts: &str, wanted: &str) -> bool {
         || is_limit && number(&hosts).zip(number(&wanted)).is_some_and(|(has, wants)| has >= wants)
 }
 
-/// The kernel separates several values by tabs.
+/// Normalises whitespace, because the kernel separates values with tabs.
 fn words(value: &str) -> String {
     value.split_whitespace().collect::<Vec<_>>().join(" ")
 }

@@ -1,18 +1,18 @@
-//! The node's addresses, by netlink.
+//! Lists the node's IP addresses through netlink.
 
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use std::{collections::BTreeSet, io, net::IpAddr};
 use tokio::sync::OnceCell;
 
-/// Reads addresses through one netlink socket, opened at the first request, when the network is up.
+/// Reads addresses through a single netlink socket, which is opened on first use.
 #[derive(Debug, Default)]
 pub struct Addresses {
     netlink: OnceCell<rtnetlink::Handle>,
 }
 
 impl Addresses {
-    /// Every address of the node that another machine can use, IPv4 first.
+    /// Returns the addresses at which other machines can reach the node, IPv4 first.
     pub async fn read(&self) -> io::Result<Vec<String>> {
         let netlink = self
             .netlink
@@ -28,7 +28,8 @@ impl Addresses {
     }
 }
 
-/// On a point-to-point link `Address` is the peer's and `Local` ours; IPv6 has `Address` only.
+/// Returns the local address. On a point-to-point link that is `Local`, and `Address` is the peer; IPv6 only has
+/// `Address`.
 fn address_of(message: &AddressMessage) -> Option<IpAddr> {
     let local = message.attributes.iter().find_map(|a| match a {
         AddressAttribute::Local(ip) => Some(*ip),

@@ -1,4 +1,4 @@
-//! Answers as values, and the only place where an error becomes an HTTP status.
+//! Builds the agent API's HTTP responses, including error responses.
 
 use bytes::Bytes;
 use futures_util::Stream;
@@ -8,12 +8,11 @@ use serde::Serialize;
 use std::io;
 use stead_model::agent::ErrorBody;
 
-/// Body of an answer. An error breaks the connection, which shows the client that the answer is incomplete.
+/// A response body. An error in the stream aborts the connection, so the client can detect a truncated response.
 pub type Body = UnsyncBoxBody<Bytes, io::Error>;
-/// Result of a handler.
 pub type Answer = Result<Response<Body>, Refusal>;
 
-/// A refused request.
+/// An error response: an HTTP status, a message and an optional hint.
 #[derive(Debug)]
 pub struct Refusal {
     pub status: StatusCode,
@@ -41,7 +40,7 @@ impl Refusal {
 
 pub fn json(value: &impl Serialize) -> Answer {
     let bytes = serde_json::to_vec(value).map_err(|e| {
-        Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot write the answer: {e}"))
+        Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the response: {e}"))
     })?;
     Ok(with_body(StatusCode::OK, "application/json", whole(bytes)))
 }

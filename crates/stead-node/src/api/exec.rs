@@ -1,12 +1,11 @@
-//! Commands run for a client, over the frames of `stead_agent::frame`.
+//! Runs a command for a client and exchanges its I/O as `stead_agent::frame` frames.
 //!
-//! ```text
-//! first frame ─ start ─┬─ talk: leader's end and its output, then the exit frame ──► linger ─ closed
-//!                      └─ listen: stdin, resize, signals; ends when the client is gone ─► the group is killed
-//! ```
+//! The first frame is the request. After that, [`send_output`] forwards stdout, stderr and finally the exit status,
+//! while [`receive_input`] handles stdin, resizes and signals. If the client disconnects, the command's process group
+//! is killed.
 //!
-//! Every command leads its own session. Output is sent until the leader has ended and the pipes are empty: processes
-//! that it left in the background do not hold the client. Does not wait for processes: the reaper does.
+//! Each command is a session leader. Output is forwarded until the leader has exited and the pipes are drained, so
+//! background processes do not keep the client waiting. Waiting for child processes is left to the reaper.
 
 use super::process::{self, Channel, Started};
 use crate::readiness;
@@ -30,19 +29,19 @@ use tokio::{
 };
 use tokio_rustls::server::TlsStream;
 
-/// Time limit for the client's first frame, the request.
+/// Timeout for the client's first frame, which carries the request.
 const FIRST_FRAME: Duration = Duration::from_secs(10);
-/// Frames of at most 16 KiB queued between the command and the network: one is sent while the next is read.
+/// Number of frames (up to 16 KiB each) queued for the client. One is enough to overlap reading with sending.
 const QUEUE: usize = 1;
-/// How long a process group has after SIGHUP before it is killed.
+/// Grace period between SIGHUP and SIGKILL.
 const HANG_UP: Duration = Duration::from_secs(2);
-/// How long the client has to close after the exit frame. If the node closed with the client's data unread, the
-/// connection would be reset and the exit frame could be lost.
+/// How long to wait for the client to close after the exit frame. Closing with unread client data would reset the
+/// connection, and the exit frame could be lost.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// Serves one `exec` connection from its upgrade to its end.
+/// Serves one upgraded `exec` connection until it closes.
 pub async fn serve(upgraded: Upgraded, reaper: Reaper) {
-    // Always succeeds: all connections of the server have this type.
+    // The downcast cannot fail: every connection of this server has this type.
     let Ok(parts) = upgraded.downcast::<TokioIo<TlsStream<TcpStream>>>() else { return };
     let stream = parts.io.into_inner();
     let watched = stream.get_ref().0.as_fd().try_clone_to_owned();
@@ -63,8 +62,8 @@ pub async fn serve(upgraded: Upgraded, reaper: Reaper) {
     }
 }
 
-/// Resolves when the peer has closed the connection, even with data unread: nothing is read while a command does not
-/// read its standard input.
+/// Resolves when the peer closes the connection, even if data is still unread. That happens when the command does not
+/// read its stdin.
 async fn closed_by_peer(fd: io::Result<AsyncFd<std::os::fd::OwnedFd>>) {
     let Ok(fd) = fd else { return pending().await };
     loop {
@@ -76,7 +75,7 @@ async fn closed_by_peer(fd: io::Result<AsyncFd<std::os::fd::OwnedFd>>) {
     }
 }
 
-/// Whether the exit frame was sent.
+/// Runs one command. Returns whether the exit frame was sent.
 async fn session<R, W>(
     reader: &mut R,
     buffer: &mut BytesMut,
@@ -112,7 +111,7 @@ where
     };
     let running = leader.borrow().is_none();
     if !finished && running {
-        // Closing a terminal also hangs up its foreground group.
+        // Closing the terminal also sends SIGHUP to its foreground process group.
         drop(channel);
         end_group(pid, &mut exit).await;
     }
@@ -127,7 +126,7 @@ async fn send<W: AsyncWrite + Unpin>(writer: &mut W, frame: Frame) -> bool {
     write_frame(writer, &mut BytesMut::new(), &frame).await.is_ok()
 }
 
-/// Sends the command's output, then its exit.
+/// Sends the command's output, followed by its exit status.
 async fn talk<W: AsyncWrite + Unpin>(
     channel: &Channel,
     exit: &mut oneshot::Receiver<Exit>,
@@ -137,7 +136,7 @@ async fn talk<W: AsyncWrite + Unpin>(
     let (frames, mut queue) = mpsc::channel(QUEUE);
     let hear = async {
         let leader = async {
-            // The reaper lives as long as the node.
+            // The sender belongs to the reaper, which runs for the lifetime of the node.
             let how = exit.await.unwrap_or(Exit::Signal(9));
             ended.send_replace(Some(how));
             how
@@ -163,8 +162,8 @@ async fn talk<W: AsyncWrite + Unpin>(
     tokio::try_join!(hear, write).map(|_| ())
 }
 
-/// Passes on one output until its end. Once the leader has ended, passes on at most what the pipe could hold then,
-/// since other processes may write for ever.
+/// Forwards one output stream until EOF. After the leader exits, forwards at most one pipe buffer more, because
+/// background processes could keep writing forever.
 async fn pump(
     output: &process::Pipe,
     frame: fn(Bytes) -> Frame,
@@ -196,7 +195,7 @@ async fn pump(
     }
 }
 
-/// Follows the client's frames; returns when the client is gone or breaks the protocol.
+/// Handles the client's frames. Returns when the client disconnects or violates the protocol.
 async fn listen<R: AsyncRead + Unpin>(
     channel: &Channel,
     pid: Pid,
@@ -207,14 +206,14 @@ async fn listen<R: AsyncRead + Unpin>(
     let mut open = true;
     while let Ok(Some(frame)) = read_frame(reader, buffer).await {
         match frame {
-            // A command need not read its standard input: after an error, further input is dropped.
+            // The command may have closed its stdin. After a write error, further input is discarded.
             Frame::Stdin(data) if open => open = channel.write_stdin(&data).await.is_ok(),
             Frame::Stdin(_) => {}
             Frame::StdinClosed if open => open = channel.close_stdin().await,
             Frame::StdinClosed => {}
             Frame::Resize(size) => channel.resize(size),
             Frame::Signal(number) => {
-                // Once reaped, its number may belong to another process.
+                // Once the leader is reaped, its PID may have been reused.
                 if leader.borrow().is_none()
                     && let Some(signal) = Signal::from_named_raw(number.into())
                 {
@@ -228,7 +227,7 @@ async fn listen<R: AsyncRead + Unpin>(
 
 async fn end_group(pid: Pid, exit: &mut oneshot::Receiver<Exit>) {
     let _ = kill_process_group(pid, Signal::HUP);
-    // A stopped process handles the hang-up only once it continues.
+    // A stopped process only handles SIGHUP after SIGCONT.
     let _ = kill_process_group(pid, Signal::CONT);
     let _ = timeout(HANG_UP, exit).await;
     let _ = kill_process_group(pid, Signal::KILL);

@@ -1,7 +1,7 @@
-//! Files to and from a client, as tar streams: memory is bounded by a few chunks, whatever the size.
+//! Transfers files to and from a client as tar streams, using a few chunks of memory regardless of their size.
 //!
-//! Packing and unpacking block on disks, so each transfer has a thread, connected by a channel of chunks. A client that
-//! stalls ends its transfer.
+//! Packing and unpacking block on disk I/O, so each transfer runs on its own thread and exchanges chunks over a
+//! channel. A transfer is aborted if the client stalls.
 
 use super::answer::{self, Answer, Refusal};
 use bytes::{Buf, Bytes, BytesMut};
@@ -21,18 +21,18 @@ use tokio::{
     time::timeout,
 };
 
-/// Chunks queued in one transfer.
+/// Number of chunks queued per transfer.
 const QUEUE: usize = 2;
-/// Size of a chunk towards the client.
+/// Size of a chunk sent to the client, in bytes.
 const CHUNK: usize = 64 * 1024;
-/// A transfer ends when its client neither sends nor receives a chunk for this long.
+/// A transfer is aborted if the client neither sends nor receives a chunk for this long.
 const STALL: Duration = Duration::from_secs(60);
-/// After a refusal the rest of the tar is read for this long and this far, so that the client sees the refusal and not
-/// a reset connection.
+/// After an error, the remaining upload is discarded for at most this long and at most `DISCARD_LIMIT` bytes, so that
+/// the client receives the error instead of a connection reset.
 const DISCARD_TIME: Duration = Duration::from_secs(5);
 const DISCARD: usize = 64 << 20;
 
-/// Sends a tar of the file or tree.
+/// Streams a file or directory tree as a tar archive.
 pub async fn get(path: String, transfers: &Arc<Semaphore>) -> Answer {
     let permit = permit(transfers)?;
     let (chunks, receiver) = mpsc::channel::<io::Result<Bytes>>(QUEUE);
@@ -67,7 +67,7 @@ pub async fn get(path: String, transfers: &Arc<Semaphore>) -> Answer {
     ))
 }
 
-/// Unpacks a tar in a directory.
+/// Unpacks the uploaded tar archive into a directory.
 pub async fn put(path: String, mut body: Incoming, transfers: &Arc<Semaphore>) -> Answer {
     let permit = permit(transfers)?;
     let (chunks, receiver) = mpsc::channel(QUEUE);
@@ -88,7 +88,7 @@ pub async fn put(path: String, mut body: Incoming, transfers: &Arc<Semaphore>) -
             Ok(Some(Err(e))) => Err(io::Error::other(e)),
             Err(_) => Err(io::Error::new(
                 io::ErrorKind::TimedOut,
-                "the next part of the tar did not arrive in time",
+                "timed out waiting for more of the tar archive",
             )),
         };
         let last = chunk.is_err();
@@ -130,7 +130,7 @@ async fn discard(body: &mut Incoming) {
 fn permit(transfers: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refusal> {
     Arc::clone(transfers).try_acquire_owned().map_err(|_| {
         Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "too many file transfers are running")
-            .hint("try again once one has ended")
+            .hint("try again when another transfer has finished")
     })
 }
 
@@ -159,7 +159,7 @@ fn refusal(error: &io::Error) -> Refusal {
     Refusal::new(status, error.to_string())
 }
 
-/// Writes to a connection from a thread.
+/// Adapts the response channel to blocking `Write`.
 struct ChunkWriter {
     runtime: Handle,
     chunks: mpsc::Sender<io::Result<Bytes>>,
@@ -191,7 +191,7 @@ impl Write for ChunkWriter {
     }
 }
 
-/// Reads from a connection in a thread.
+/// Adapts the request channel to blocking `Read`.
 struct ChunkReader {
     chunks: mpsc::Receiver<io::Result<Bytes>>,
     chunk: Bytes,

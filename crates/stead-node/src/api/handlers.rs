@@ -1,4 +1,4 @@
-//! Handlers of requests.
+//! Dispatches each agent API request to its handler.
 
 use super::{
     addresses::Addresses,
@@ -20,15 +20,15 @@ use stead_model::agent::{
 };
 use tokio::{sync::Semaphore, time::timeout};
 
-/// Longest JSON request, in bytes. A join token has a few KiB.
+/// Maximum size of a JSON request, in bytes. A join token takes a few KiB.
 const MAX_JSON: usize = 64 * 1024;
-/// Time limit for receiving a JSON request.
+/// Timeout for receiving a JSON request body.
 const JSON_TIME: Duration = Duration::from_secs(10);
-/// Commands at once; each holds a process and at most about 200 KiB of buffers.
+/// Maximum number of concurrent commands. Each uses a process and up to about 200 KiB of buffers.
 const MAX_EXECS: usize = 32;
-/// File transfers at once; each holds a thread.
+/// Maximum number of concurrent file transfers. Each uses a thread.
 const MAX_TRANSFERS: usize = 4;
-/// Longest grace period for services, one day: a longer one is a mistake.
+/// Maximum grace period for stopping services. Anything longer than a day is assumed to be a mistake.
 const MAX_DEADLINE_S: u32 = 86_400;
 /// Name of the node's own log.
 const NODE_LOG: &str = "node";
@@ -53,7 +53,7 @@ impl Api {
         }
     }
 
-    /// Answers any request.
+    /// Handles one request. Errors become error responses.
     pub async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
         self.handle.be_reached();
         let target = request.uri().path_and_query().map_or("/", |t| t.as_str());
@@ -162,7 +162,7 @@ impl Api {
 
     fn stop(&self, request: StopRequest, how: fn(Duration) -> Stop) -> Answer {
         if request.deadline_s > MAX_DEADLINE_S {
-            let why = format!("deadline_s {} is longer than a day", request.deadline_s);
+            let why = format!("deadline_s is {}, but the maximum is 86400 (one day)", request.deadline_s);
             return Err(Refusal::new(StatusCode::BAD_REQUEST, why));
         }
         self.handle.request_stop(how(Duration::from_secs(request.deadline_s.into())));
@@ -170,11 +170,11 @@ impl Api {
     }
 
     async fn logs(&self, service: &str, tail: Option<u64>, follow: bool) -> Answer {
-        // Only known names become file names.
+        // Check the name against the known logs before using it in a path.
         let names = self.log_names().await;
         if !names.contains(service) {
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
-            return Err(Refusal::new(StatusCode::NOT_FOUND, format!("there is no service {service:?}"))
+            return Err(Refusal::new(StatusCode::NOT_FOUND, format!("service {service:?} not found"))
                 .hint(format!("logs: {}", names.join(", "))));
         }
         let (dir, service) = (self.handle.log_dir().to_owned(), service.to_owned());
@@ -184,7 +184,7 @@ impl Api {
         Ok(answer::stream("text/plain; charset=utf-8", logs::stream(reader, follow)))
     }
 
-    /// Every service of the node, and every log from an earlier boot.
+    /// Returns the names of all services, plus those of logs left by an earlier boot.
     async fn log_names(&self) -> BTreeSet<String> {
         let dir = self.handle.log_dir().to_owned();
         let files = blocking(move || {
@@ -226,23 +226,24 @@ impl Api {
     }
 }
 
-/// The protocol version of the answer: the request's, if this agent supports it. Clients of protocol 1 send no header, and
-/// can read answers of the current version.
+/// Returns the protocol version to respond with: the client's, if this agent supports it. Protocol 1 clients send no
+/// version header and can read responses of the current version.
 fn negotiate(request: &Request<Incoming>) -> Result<u32, Refusal> {
     let Some(header) = request.headers().get(PROTOCOL_HEADER) else { return Ok(PROTOCOL) };
     let theirs = header.to_str().unwrap_or("?");
     theirs.parse().ok().filter(|version| (FIRST_PROTOCOL..=PROTOCOL).contains(version)).ok_or_else(|| {
         let why = format!(
-            "this agent speaks protocol versions {FIRST_PROTOCOL} to {PROTOCOL}, the request has version {theirs}"
+            "this agent supports protocol versions {FIRST_PROTOCOL} to {PROTOCOL}, but the request uses \
+             version {theirs}"
         );
         Refusal::new(StatusCode::BAD_REQUEST, why).hint("rebuild this node's image with a newer Stead")
     })
 }
 
-/// Reads a JSON request, bounded in size and time.
+/// Reads a JSON request body, with limits on size and time.
 async fn json<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, Refusal> {
     let too_long = || {
-        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request is longer than {MAX_JSON} bytes"))
+        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body is larger than {MAX_JSON} bytes"))
     };
     let body = request.into_body();
     if body.size_hint().lower() > MAX_JSON as u64 {
@@ -255,14 +256,14 @@ async fn json<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, Refu
             return Err(Refusal::new(StatusCode::BAD_REQUEST, format!("cannot read the request: {error}")));
         }
         Err(_) => {
-            return Err(Refusal::new(StatusCode::REQUEST_TIMEOUT, "the request did not arrive in time"));
+            return Err(Refusal::new(StatusCode::REQUEST_TIMEOUT, "timed out waiting for the request body"));
         }
     };
     serde_json::from_slice(&bytes)
-        .map_err(|e| Refusal::new(StatusCode::BAD_REQUEST, format!("the request is malformed: {e}")))
+        .map_err(|e| Refusal::new(StatusCode::BAD_REQUEST, format!("invalid request body: {e}")))
 }
 
-/// Runs an engine action to its end even if the client goes away: half a join is worse than one without an observer.
+/// Runs an engine operation to completion even if the client disconnects, so that a join is never left half done.
 async fn whole<T: Send + 'static>(
     action: impl Future<Output = Result<T, EngineError>> + Send + 'static,
 ) -> Result<T, Refusal> {
@@ -270,7 +271,7 @@ async fn whole<T: Send + 'static>(
         Ok(result) => result.map_err(refused_by_engine),
         Err(e) => Err(Refusal::new(
             StatusCode::INTERNAL_SERVER_ERROR,
-            format!("the engine action failed unexpectedly: {e}"),
+            format!("the engine operation failed unexpectedly: {e}"),
         )),
     }
 }

@@ -1,6 +1,6 @@
-//! Reads logs: the last lines, then new ones, across rotation (`<service>.log` becomes `<service>.log.1`).
+//! Tails and follows service logs across rotation (`<service>.log` becomes `<service>.log.1`).
 //!
-//! Does not write or rotate them. Holds no line in memory, so that a log of any size needs one buffer.
+//! Logs of any size are read through one fixed buffer. Writing and rotating them is left to the `log` module.
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
@@ -14,10 +14,10 @@ use std::{
 
 /// Bytes per read.
 const CHUNK: usize = 32 * 1024;
-/// How often a followed log is read: less than a person notices, and about 10 system calls a second.
+/// Poll interval when following a log. It feels immediate and costs about 10 system calls per second.
 const POLL: Duration = Duration::from_millis(100);
 
-/// A position in a log.
+/// A read position in a log.
 #[derive(Debug)]
 pub struct Reader {
     current: PathBuf,
@@ -32,7 +32,7 @@ impl Reader {
         let rotated = dir.join(format!("{service}.log.1"));
         let newest = open(&current)?;
         let older = open(&rotated)?;
-        // Rotated between the two: the file opened as current now has the name of the rotated one.
+        // If the log was rotated between the two opens, both handles refer to the same file.
         let older = match (&newest, older) {
             (Some(n), Some(o)) if inode(n)? == inode(&o)? => None,
             (_, older) => older,
@@ -47,7 +47,7 @@ impl Reader {
         Ok(Self { current, rotated, file })
     }
 
-    /// Reads on; returns 0 when there is nothing more yet.
+    /// Reads the next bytes. Returns 0 if no more data is available yet.
     pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let Some(file) = &mut self.file else {
@@ -66,16 +66,16 @@ impl Reader {
                 if file.stream_position()? <= newest.metadata()?.len() {
                     return Ok(0);
                 }
-                // Truncated in place.
+                // The file was truncated in place.
                 file.rewind()?;
                 continue;
             }
-            // Rotated: lines written between the last read and the rename can still be read.
+            // The log was rotated. Read any lines written to the old file before the rename.
             let n = file.read(buffer)?;
             if n > 0 {
                 return Ok(n);
             }
-            // Rotated more than once: the log between is in the rotated file.
+            // If it was rotated twice, the file that was skipped now has the rotated name.
             let between = match open(&self.rotated)? {
                 Some(between) if inode(&between)? != inode(file)? && newer(&between, file)? => Some(between),
                 _ => None,
@@ -85,7 +85,7 @@ impl Reader {
     }
 }
 
-/// The log as a stream of chunks.
+/// Returns the log as a stream of chunks.
 pub fn stream(reader: Reader, follow: bool) -> impl Stream<Item = io::Result<Bytes>> + Send {
     stream::try_unfold(reader, move |mut reader| async move {
         loop {
@@ -125,7 +125,8 @@ fn newer(a: &File, b: &File) -> io::Result<bool> {
     Ok(a.metadata()?.modified()? >= b.metadata()?.modified()?)
 }
 
-/// Seeks to `lines` lines before the end; returns how many lines are missing. An unfinished last line counts.
+/// Seeks to `lines` lines before the end and returns how many lines the file was short by. An unterminated last line
+/// counts as a line.
 fn seek_back(file: Option<File>, lines: u64) -> io::Result<(Option<File>, u64)> {
     let Some(mut file) = file else { return Ok((None, lines)) };
     let end = file.metadata()?.len();
@@ -141,7 +142,7 @@ fn seek_back(file: Option<File>, lines: u64) -> io::Result<(Option<File>, u64)> 
         file.read_exact_at(part, start)?;
         for (i, byte) in part.iter().enumerate().rev() {
             let position = start + i as u64;
-            // A newline at the very end ends the last line and begins none.
+            // A newline at the end of the file does not start another line.
             if *byte == b'\n' && position + 1 != end {
                 found += 1;
                 if found == lines {
@@ -216,7 +217,7 @@ mod tests {
         assert_eq!(all(&mut reader), "one\n");
         writer.write_all(b"two\n").unwrap();
         fs::rename(&log, &rotated).unwrap();
-        assert_eq!(all(&mut reader), "two\n", "before the new file is there");
+        assert_eq!(all(&mut reader), "two\n", "before the new file exists");
         writer.write_all(b"three\n").unwrap();
         let mut writer = File::create(&log).unwrap();
         writer.write_all(b"four\n").unwrap();

@@ -1,8 +1,8 @@
-//! The agent API's server side (see `stead_model::agent` for the routes).
+//! The agent API server. `stead_model::agent` documents the routes.
 //!
-//! Owns the listener, its limits, and the handling of requests. Does not own the node's state ([`Handle`]), the engine
-//! ([`Engine`]) or child processes (the reaper). One thread serves all; blocking work on disks has threads: logs use
-//! the runtime's pool, file transfers a few of their own.
+//! This module accepts connections, enforces limits and handles requests. Node state belongs to [`Handle`], engine
+//! operations to [`Engine`], and child processes to the reaper. All connections share one thread. Blocking disk I/O
+//! runs elsewhere: log reads on the runtime's blocking pool, file transfers on dedicated threads.
 
 mod addresses;
 mod answer;
@@ -36,50 +36,47 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// Connections of authenticated clients. Each needs at most about 50 KiB for quick requests.
+/// Maximum number of authenticated connections. Each uses up to about 50 KiB for short requests.
 const MAX_CONNECTIONS: usize = 64;
-/// Connections not authenticated yet: strangers may hold these, for [`HANDSHAKE`] each.
+/// Maximum number of unauthenticated connections. Any peer can hold one for up to [`HANDSHAKE_TIMEOUT`].
 const MAX_HANDSHAKES: usize = 32;
-/// Time limit for the TLS handshake; an emulated node needs about 100 ms.
+/// Timeout for the TLS handshake, which takes about 100 ms on an emulated node.
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Time a refused client has to close.
+/// How long to wait for a rejected client to close its connection.
 const LINGER: Duration = Duration::from_secs(1);
-/// Encrypted data buffered for a slow client, per connection: two records.
+/// Encrypted bytes buffered per connection for a slow client: two TLS records.
 const TLS_BUFFER: usize = 32 * 1024;
-/// Time limit for the headers of a request, and for an idle connection.
+/// Timeout for request headers, which also serves as the idle timeout.
 const HEAD: Duration = Duration::from_secs(60);
-/// Most headers of one request. Our client sends five.
+/// Maximum number of headers per request. Stead's client sends five.
 const MAX_HEADERS: usize = 32;
-/// Largest size of a request's headers: a path of 4096 bytes, percent-encoded, and the header lines.
+/// Maximum size of a request head, in bytes. It fits a percent-encoded path of 4096 bytes plus the headers.
 const MAX_HEAD: usize = 16 * 1024;
-/// Largest read buffer of a connection.
+/// Maximum size of a connection's read buffer, in bytes.
 const MAX_BUFFER: usize = 64 * 1024;
-/// An address may appear late (DHCP, a bridge): pause between attempts to bind.
+/// Delay between bind attempts. The address may be assigned late, for example by DHCP.
 const BIND_AGAIN: Duration = Duration::from_millis(100);
-/// Idle time before keepalive probes; a client whose machine is gone is noticed after five of them.
+/// Idle time before TCP keepalive probes start. A dead client is detected after five probes.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// Serves the agent API until it is dropped, also while the node stops. Binding is retried while the address does not
-/// exist yet.
+/// Serves the agent API until the future is dropped, including while the node shuts down. Retries binding until the
+/// address exists.
 ///
 /// # Errors
-/// The certificates are unusable, or the port is taken.
+/// Fails if the certificates are invalid or the port is in use.
 pub async fn serve(spec: AgentSpec, handle: Handle, engine: Option<Arc<dyn Engine>>) -> io::Result<()> {
     let listener = bind(spec.listen).await?;
     serve_on(listener, &spec, handle, engine).await
 }
 
-/// Listens on the agent API's address.
-///
-/// # Errors
-/// The port is taken, or the address is invalid.
+/// Binds the agent API's address, waiting for it to be assigned if necessary.
 pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let mut address = address;
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => return Ok(listener),
             Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => sleep(BIND_AGAIN).await,
-            // A kernel without IPv6.
+            // The kernel has no IPv6 support.
             Err(e)
                 if e.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
                     && address.is_ipv6()
@@ -92,10 +89,7 @@ pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     }
 }
 
-/// Serves the agent API on a listening socket; `spec.listen` is ignored.
-///
-/// # Errors
-/// The certificates are unusable.
+/// Serves the agent API on `listener`, ignoring `spec.listen`. Fails if the certificates are invalid.
 pub async fn serve_on(
     listener: TcpListener,
     spec: &AgentSpec,
@@ -111,7 +105,8 @@ pub async fn serve_on(
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(_) => {
-                // Most likely out of descriptors: other connections will end. Or the connection died in the queue.
+                // Usually the process is out of file descriptors, or the connection was reset in the backlog. Both are
+                // transient.
                 sleep(BIND_AGAIN).await;
                 continue;
             }
@@ -150,7 +145,7 @@ pub async fn serve_on(
     }
 }
 
-/// Lets a refused client read the reason: closing with its request unread would reset the connection.
+/// Lets a rejected client read the TLS alert. Closing with its request unread would reset the connection.
 async fn linger(mut refused: TcpStream) {
     let _ = timeout(LINGER, async {
         refused.shutdown().await?;

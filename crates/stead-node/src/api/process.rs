@@ -1,4 +1,4 @@
-//! Starts a command in its own session, on pipes or a terminal, and moves its bytes.
+//! Starts a command in a new session, attached to pipes or a pseudo-terminal, and performs its I/O.
 
 use crate::{
     readiness::watched,
@@ -32,12 +32,12 @@ use tokio::{
 
 /// Bytes per read: the size of a TLS record.
 const CHUNK: usize = 16 * 1024;
-/// Output of a terminal passes through a kernel worker, so the last of it may arrive after the command's end.
+/// Terminal output passes through a kernel worker, so the last bytes may arrive this long after the command exits.
 const TTY_GRACE: Duration = Duration::from_millis(100);
-/// Most output of a terminal that the kernel holds: 64 KiB of buffers (tty_buffer.c) and 4 KiB of line discipline,
+/// Upper bound on the terminal output that the kernel buffers: 64 KiB (tty_buffer.c) plus 4 KiB in the line discipline,
 /// rounded up.
 const TTY_CAPACITY: usize = 128 * 1024;
-/// The minimal environment.
+/// The base environment of every command.
 const ENVIRONMENT: [(&str, &str); 5] = [
     ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
     ("HOME", "/root"),
@@ -45,25 +45,24 @@ const ENVIRONMENT: [(&str, &str); 5] = [
     ("LOGNAME", "root"),
     ("LANG", "C.UTF-8"),
 ];
-/// ^D, by which a terminal's user ends the input.
+/// Ctrl-D, the terminal's end-of-file character.
 const END_OF_INPUT: u8 = 4;
 
-/// A started command.
 pub struct Started {
     pub pid: Pid,
     pub exit: oneshot::Receiver<Exit>,
     pub channel: Channel,
-    /// Not waited for here: the reaper does.
+    /// Never waited for here; the reaper collects the exit status.
     pub _child: Child,
 }
 
-/// Input and output of a command.
+/// A command's stdin, stdout and stderr.
 pub enum Channel {
     Pipes { stdin: Mutex<Option<std::sync::Arc<Pipe>>>, stdout: Pipe, stderr: Pipe },
     Tty(Pipe),
 }
 
-/// One end of a pipe, or a terminal's master.
+/// One end of a pipe, or the master side of a pseudo-terminal.
 pub struct Pipe {
     fd: AsyncFd<OwnedFd>,
     grace: Duration,
@@ -72,18 +71,18 @@ pub struct Pipe {
 /// Starts the requested command.
 ///
 /// # Errors
-/// The exit to answer with: 127 for not found, 126 for anything else.
+/// Returns the exit status to report: 127 if the command is not found, 126 for any other failure.
 pub fn start(request: &ExecRequest, reaper: &Reaper) -> Result<Started, ExecExit> {
     let cannot = |error: String| ExecExit { code: 126, error: Some(error) };
     let [program, arguments @ ..] = request.command.as_slice() else {
         return Err(cannot("the command is empty".to_owned()));
     };
     if let Some(key) = request.environment.keys().find(|k| k.is_empty() || k.contains('=')) {
-        return Err(cannot(format!("{key:?} is not a valid name of an environment variable")));
+        return Err(cannot(format!("invalid environment variable name {key:?}")));
     }
     let cwd = match &request.cwd {
         Some(cwd) if Path::new(cwd).is_dir() => cwd,
-        Some(cwd) => return Err(cannot(format!("cannot enter {cwd:?}: no such directory"))),
+        Some(cwd) => return Err(cannot(format!("cannot change directory to {cwd:?}: no such directory"))),
         None if access("/root", Access::EXEC_OK).is_ok() => "/root",
         None => "/",
     };
@@ -108,7 +107,7 @@ fn run(mut command: Command, tty: Option<Size>, reaper: &Reaper) -> io::Result<S
             unlockpt(&master)?;
             tcsetwinsize(&master, winsize(size))?;
             let slave = ioctl_tiocgptpeer(&master, flags)?;
-            // Otherwise backspace would remove one byte of a character.
+            // Without IUTF8, backspace would erase only one byte of a multi-byte character.
             let mut modes = tcgetattr(&slave)?;
             modes.input_modes |= InputModes::IUTF8;
             tcsetattr(&slave, OptionalActions::Now, &modes)?;
@@ -121,8 +120,8 @@ fn run(mut command: Command, tty: Option<Size>, reaper: &Reaper) -> io::Result<S
         }
     };
     let terminal = tty.is_some();
-    // SAFETY: between fork and exec only async-signal-safe system calls are made (setsid, ioctl, umask); nothing is
-    // allocated and no lock is taken. Descriptor 0 is open: the standard library has put our standard input there.
+    // SAFETY: the closure only makes async-signal-safe system calls (setsid, ioctl, umask), and neither allocates nor
+    // takes a lock. The standard library has already set up file descriptor 0 as the child's stdin.
     #[allow(unsafe_code)]
     unsafe {
         command.pre_exec(move || {
@@ -135,7 +134,7 @@ fn run(mut command: Command, tty: Option<Size>, reaper: &Reaper) -> io::Result<S
         });
     }
     let mut running = reaper.spawn(&mut command)?;
-    // It holds the slave open, which would hide the terminal's end.
+    // `command` holds the slave side open, which would prevent EOF on the master.
     drop(command);
     let channel = match master {
         Some(master) => Channel::Tty(Pipe::new(master, TTY_GRACE)?),
@@ -171,7 +170,7 @@ impl Channel {
             Self::Tty(_) => None,
         }
     }
-    /// Writes to the command's standard input; waits while it does not read.
+    /// Writes to the command's stdin, waiting while the pipe is full.
     pub async fn write_stdin(&self, data: &[u8]) -> io::Result<()> {
         match self {
             Self::Tty(master) => master.write_all(data).await,
@@ -188,7 +187,7 @@ impl Channel {
             }
         }
     }
-    /// Ends the input. Returns whether more may be written: a terminal stays open.
+    /// Signals end of input. Returns whether more input can follow, which is only true for a terminal.
     pub async fn close_stdin(&self) -> bool {
         match self {
             Self::Tty(master) => master.write_all(&[END_OF_INPUT]).await.is_ok(),
@@ -203,7 +202,7 @@ impl Channel {
             let _ = tcsetwinsize(&master.fd, winsize(size));
         }
     }
-    /// The terminal's foreground process group.
+    /// Returns the terminal's foreground process group.
     pub fn foreground(&self) -> Option<Pid> {
         match self {
             Self::Tty(master) => tcgetpgrp(&master.fd).ok(),
@@ -222,18 +221,18 @@ impl Pipe {
         let mut buffer = [0; CHUNK];
         match rustix::io::retry_on_intr(|| rustix::io::read(fd, &mut buffer)) {
             Ok(n) => Ok(Bytes::copy_from_slice(buffer.get(..n).unwrap_or_default())),
-            // The terminal's last user is gone.
+            // EIO means that the last process has closed the slave side.
             Err(Errno::IO) => Ok(Bytes::new()),
             Err(e) => Err(e.into()),
         }
     }
 
-    /// How many unread bytes it can hold.
+    /// Returns the size of the kernel's buffer, in bytes.
     pub fn capacity(&self) -> usize {
         rustix::pipe::fcntl_getpipe_size(&self.fd).unwrap_or(TTY_CAPACITY)
     }
 
-    /// The next bytes; empty at the end. Cancel-safe.
+    /// Reads the next bytes, or an empty buffer at EOF. Cancel-safe.
     pub async fn read(&self) -> io::Result<Bytes> {
         loop {
             let mut guard = self.fd.readable().await?;
@@ -243,8 +242,8 @@ impl Pipe {
         }
     }
 
-    /// The bytes left after the leader has ended; empty when there are none. Asks the kernel, because the event loop
-    /// may be behind.
+    /// Reads output left after the leader has exited, or an empty buffer if there is none. Calls `read` directly,
+    /// because the event loop's readiness may be stale.
     pub async fn read_rest(&self) -> io::Result<Bytes> {
         match Self::read_now(self.fd.get_ref()) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock && !self.grace.is_zero() => {

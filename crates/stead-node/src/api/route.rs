@@ -1,20 +1,20 @@
-//! Parses request lines into routes. Pure.
+//! Parses a request's method and target into a [`Route`].
 
 use stead_agent::query;
 
-/// Longest query value accepted: PATH_MAX, since the longest values are paths.
+/// Maximum length of a query value. The longest values are paths, so this is PATH_MAX.
 const MAX_VALUE: usize = 4096;
 
-/// The action that a request asks for.
+/// An agent API endpoint with its query parameters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
     /// `GET /v1/status`
     Status,
     /// `GET /v1/logs`
     Logs {
-        /// The service; `node` for the node's own log.
+        /// The service name, or `node` for the node's own log.
         service: String,
-        /// Only this many last lines.
+        /// Number of lines to return from the end of the log.
         tail: Option<u64>,
         /// Whether to follow the log as it grows.
         follow: bool,
@@ -59,32 +59,27 @@ pub enum Route {
     Shutdown,
 }
 
-/// A request for something that the API does not have.
+/// The request does not match any endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError {
-    /// No such path: 404.
+    /// Status 404.
     #[error("no such path in the agent API")]
     NotFound,
-    /// The path exists, with other methods: 405.
+    /// Status 405: the path exists but does not support the method.
     #[error("this path only allows {allowed}")]
     Method {
-        /// For the `Allow` header.
+        /// The value of the `Allow` header.
         allowed: &'static str,
     },
-    /// The query is wrong: 400.
+    /// Status 400: the query string is invalid.
     #[error("query parameter {key:?} {why}")]
     Query {
-        /// The parameter.
         key: String,
-        /// What is wrong with it.
         why: &'static str,
     },
 }
 
-/// Parses a request line.
-///
-/// # Errors
-/// [`RouteError`], one per HTTP status.
+/// Parses a request's method and target.
 pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
     let (path, query) = path_and_query.split_once('?').unwrap_or((path_and_query, ""));
     let allowed = match path {
@@ -158,7 +153,7 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
     Ok(route)
 }
 
-/// The values of the known keys, in their order. Unknown and repeated keys are errors.
+/// Returns the value of each key in `known`, in that order. Unknown and repeated keys are errors.
 fn parameters(query: &str, known: &[&str]) -> Result<Vec<Option<String>>, RouteError> {
     let mut values = vec![None; known.len()];
     for pair in query.split('&').filter(|p| !p.is_empty()) {

@@ -1,4 +1,4 @@
-//! Executes the steps of a boot plan in order; makes no choices.
+//! Executes the steps of a boot plan in order. All decisions are made by the planner.
 
 use super::{BootPlan, Device, Step};
 use crate::{disks, modules, mounts::mount_filesystem, sysctl};
@@ -18,15 +18,14 @@ use std::{
 };
 use stead_model::drivers::Drivers;
 
-/// A step that failed.
+/// A boot step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
-    /// The kernel refused.
+    /// A system call failed.
     #[error("{what}")]
     System {
-        /// The step, as a fragment.
+        /// A lowercase description of the step.
         what: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
@@ -35,10 +34,7 @@ pub enum StepError {
     Disk(#[source] disks::DiskError),
 }
 
-/// Executes every step.
-///
-/// # Errors
-/// The first step that failed and was not optional. `warn` gets the failures of optional ones.
+/// Executes all steps and stops at the first required step that fails. Failures of optional steps are passed to `warn`.
 pub fn apply(plan: &BootPlan, mut warn: impl FnMut(String)) -> Result<(), StepError> {
     for planned in &plan.0 {
         match step(&planned.step, &mut warn) {
@@ -84,33 +80,34 @@ fn step(step: &Step, warn: &mut dyn FnMut(String)) -> Result<(), StepError> {
     done.map_err(|source| StepError::System { what: describe(step), source })
 }
 
-/// The step as a lowercase fragment, for errors.
+/// Describes the step for an error message.
 fn describe(step: &Step) -> String {
     match step {
         Step::MakePrivate => "make mounts private".into(),
-        Step::Private { path } | Step::Directory { path } => format!("make directory {}", path.display()),
-        Step::Enter { path } => format!("enter {}", path.display()),
+        Step::Private { path } | Step::Directory { path } => format!("create directory {}", path.display()),
+        Step::Enter { path } => format!("change directory to {}", path.display()),
         Step::Mount { source, target, filesystem, .. } => {
             format!("mount {filesystem} {source} on {}", target.display())
         }
         Step::Bind { source, target } | Step::Expose { source, target } => {
-            format!("bind {} on {}", source.display(), target.display())
+            format!("bind-mount {} on {}", source.display(), target.display())
         }
         Step::ReadOnly { path } => format!("make {} read-only", path.display()),
-        Step::Shadow { path, .. } => format!("put a copy in the place of {}", path.display()),
-        Step::File { path } => format!("make {}", path.display()),
-        Step::Node { folder, device } => format!("make device {}/{}", folder.display(), device.name),
-        Step::Symlink { path, .. } => format!("link {}", path.display()),
+        Step::Shadow { path, .. } => format!("mount a private copy over {}", path.display()),
+        Step::File { path } => format!("create {}", path.display()),
+        Step::Node { folder, device } => format!("create device node {}/{}", folder.display(), device.name),
+        Step::Symlink { path, .. } => format!("create symlink {}", path.display()),
         Step::DataDisk { device, .. } => format!("prepare data disk {}", device.display()),
         Step::Unmount { path } => format!("unmount {}", path.display()),
-        Step::InstallSelf { path } => format!("put stead-node at {}", path.display()),
+        Step::InstallSelf { path } => format!("install stead-node at {}", path.display()),
         Step::FreeInitrd => "free the initrd".into(),
         Step::PivotRoot { root } => format!("pivot the root to {}", root.display()),
         Step::MoveRoot { root } => format!("move the root to {}", root.display()),
     }
 }
 
-/// What is not there needs nothing: kernels differ. A mount is changed itself, so that what is mounted below it stays.
+/// Makes a path read-only. A missing path is skipped, because kernels differ in what they provide. An existing mount
+/// point is remounted in place, which preserves its submounts.
 fn read_only(path: &Path) -> io::Result<()> {
     if !path.try_exists()? {
         return Ok(());
@@ -118,7 +115,7 @@ fn read_only(path: &Path) -> io::Result<()> {
     let flags =
         MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     match mount_remount(path, flags, c"") {
-        // It is no mount yet.
+        // The path is not a mount point yet.
         Err(Errno::INVAL) => {
             mount_bind(path, path)?;
             Ok(mount_remount(path, flags, c"")?)
@@ -131,7 +128,7 @@ fn make_node(folder: &Path, device: &Device) -> io::Result<()> {
     let path = folder.join(&device.name);
     let kind = if device.block { FileType::BlockDevice } else { FileType::CharacterDevice };
     match mknodat(CWD, &path, kind, Mode::from_raw_mode(device.mode), makedev(device.major, device.minor)) {
-        // In a user namespace. Whoever made it has provided the device.
+        // mknod is not permitted in a user namespace. Bind-mount the device that the namespace's creator provided.
         Err(Errno::PERM) => {
             fs::File::create(&path)?;
             return Ok(mount_bind(Path::new("/dev").join(&device.name), &path)?);
@@ -142,7 +139,7 @@ fn make_node(folder: &Path, device: &Device) -> io::Result<()> {
     fs::set_permissions(&path, fs::Permissions::from_mode(device.mode))
 }
 
-/// devtmpfs already has some of the links' names.
+/// Creates a symlink, replacing any entry that devtmpfs already has under that name.
 fn make_link(path: &Path, to: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path).is_ok() {
         fs::remove_file(path)?;
@@ -165,7 +162,7 @@ fn show_self(path: &Path) -> io::Result<()> {
     let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
     let sealed = mount_remount(path, flags, c"");
     if sealed.is_err() {
-        // Never left writable, because it is the host's file.
+        // This is the host's file, so it must never stay mounted writable.
         unmount(path, UnmountFlags::DETACH)?;
     }
     Ok(sealed?)
@@ -184,8 +181,8 @@ fn free_initrd() -> io::Result<()> {
     Ok(())
 }
 
-/// With the same directory as both arguments, the old root is mounted over the new one and then detached
-/// (pivot_root(2), "pivot_root(".", ".")").
+/// Pivots to `root`. With `.` as both arguments, the old root is stacked on the new one and can then be detached; see
+/// pivot_root(2).
 fn pivot(root: &Path) -> io::Result<()> {
     chdir(root)?;
     pivot_root(".", ".")?;

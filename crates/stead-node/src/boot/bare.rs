@@ -1,8 +1,8 @@
-//! The first stage on a bare-metal machine: finds the image and the node's spec.
+//! Finds the image and the node spec during the first boot stage on bare metal.
 //!
-//! On a virtual machine all of that is on drives with names; here it is on the disk that was booted from, on a CD or a USB stick, or in the
-//! initrd ([`Carrier`]). [`rest::take`] gives the node the room behind the images on its own disk; other machines get their
-//! data disk from [`crate::data_disk`], once the spec is known.
+//! A VM gets both on drives with known serials. On bare metal they are on the boot disk, on a CD or USB stick, or in
+//! the initrd; see [`Carrier`]. When booting from disk, the free space after the image slots becomes the data
+//! partition. Otherwise the `data_disk` module selects a data disk once the spec is known.
 
 use super::{first::read_spec_tar, rest};
 use crate::{
@@ -30,23 +30,23 @@ use stead_os::{
     loops,
 };
 
-/// How long disks are waited for: controllers with many drives, and USB sticks, take their time.
+/// How long to wait for disks. USB sticks and controllers with many drives can be slow to appear.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Pause between two looks.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How often drivers are looked for when nothing says what there is: a controller, its ports, their disks, and a round for slow ones.
+/// Rounds of driver loading when there is no particular disk to wait for. Each round can reveal more devices: a
+/// controller, then its ports, then their disks. The extra rounds cover slow devices.
 const DRIVER_ROUNDS: u32 = 10;
-/// Where the image's files are mounted.
+/// Mount point of the image's files.
 const IMAGE: &str = "/image";
 const SYS_BLOCK: &str = "/sys/block";
 
-/// What the machine boots.
+/// The image and spec that the machine boots.
 pub(super) struct Found {
-    /// The layers, lowest first, as devices.
+    /// The layers' block devices, lowest first.
     pub layers: Vec<PathBuf>,
-    /// `node.json`, if there is one.
+    /// The contents of `node.json`, if present.
     pub spec: Option<String>,
-    /// Keeps the layers' devices until they are mounted.
+    /// Keeps the loop devices attached until the layers are mounted.
     _layers: Vec<LoopDevice>,
 }
 
@@ -56,10 +56,8 @@ impl Found {
     }
 }
 
-/// Finds everything. `machine` gets what is known of it, also when that is not enough; `warn` what went wrong beside.
-///
-/// # Errors
-/// There is no image: a fragment.
+/// Finds the image and the spec. Details of the machine are stored in `machine` even on failure, and non-fatal problems
+/// are passed to `warn`.
 pub(super) fn find(
     carrier: &Carrier,
     command_line: &str,
@@ -89,20 +87,20 @@ fn on_disk(
             .collect();
         match with_id.len() {
             0 | 1 => Ok(with_id.pop()),
-            // Which one was booted from is not known, and one of them may have data.
+            // There is no way to find out which copy was booted, and any of them may hold data.
             _ => Err(format!(
                 "{} are copies of one disk, and each may hold node state: detach all but one",
                 with_id.iter().map(|(disk, _)| disk.display().to_string()).collect::<Vec<_>>().join(" and ")
             )),
         }
     })?
-    .ok_or_else(|| format!("no disk has the identifier {id}"))?;
-    // The kernel may have found the disk only now, and still be reading.
+    .ok_or_else(|| format!("no disk with ID {id} found"))?;
+    // The kernel may have just detected the disk and still be reading its partition table.
     until_found(loader, || Ok(partition(&disk, Part::B)))?;
-    // Before anything of it is in use: then the kernel cannot read its table again.
+    // Do this before any partition is in use, because the kernel cannot reread the table afterwards.
     match rest::take(&disk, &table) {
         Ok(taken) => taken.into_iter().for_each(&mut *warn),
-        Err(e) => warn(format!("no room for data on {}: {e}", disk.display())),
+        Err(e) => warn(format!("cannot create a data partition on {}: {e}", disk.display())),
     }
     let part = |part: Part| {
         partition(&disk, part).ok_or_else(|| format!("{} has no partition {}", disk.display(), part.label()))
@@ -133,7 +131,7 @@ fn on_medium(loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<Found,
         };
         Ok(media().into_iter().find(is_it))
     })?;
-    medium.ok_or("no CD or USB stick has an image")?;
+    medium.ok_or("no CD or USB stick with a Stead image found")?;
     found_in(&folder, loader, warn)
 }
 
@@ -148,17 +146,18 @@ fn in_memory(
     if found.spec.is_none()
         && let Ok(text) = fs::read_to_string(top.join(Ticket::FILE))
     {
-        // A secret, and what it is for happens once.
+        // The ticket is a secret and can be used only once.
         let _ = fs::remove_file(top.join(Ticket::FILE));
         let ticket =
             stead_model::format::decode(text.as_bytes()).map_err(|e| format!("{}: {e}", Ticket::FILE))?;
-        let lease = Lease::of(command_line).ok_or("the firmware has not said what address it has")?;
+        let lease = Lease::of(command_line).ok_or("the firmware did not pass an IP address on the kernel command line")?;
         machine.ticket = Some((ticket, lease));
     }
     Ok(found)
 }
 
-/// The image and spec in a directory. Also loads the initrd's disk drivers, which are gone after the first stage.
+/// Finds the image and spec in a directory. Also loads the initrd's disk drivers, which are unavailable after the first
+/// stage.
 fn found_in(folder: &Path, loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<Found, String> {
     let (layers, _) = layers(folder)?;
     let spec = File::open(folder.join(Contents::SPEC)).ok().map(read_spec_tar).transpose()?;
@@ -169,14 +168,15 @@ fn found_in(folder: &Path, loader: &mut Loader, warn: &mut dyn FnMut(String)) ->
     Ok(Found::new(layers, spec.map(|(node, _)| node)))
 }
 
-/// Tries until something is found; in between, drivers are loaded for what the kernel has found. `None` after [`PATIENCE`].
+/// Polls `probe` until it finds something, loading drivers for newly detected devices in between. Returns `None` after
+/// [`DISK_TIMEOUT`].
 fn until_found<T>(
     loader: &mut Loader,
     mut look: impl FnMut() -> Result<Option<T>, String>,
 ) -> Result<Option<T>, String> {
     let began = Instant::now();
     loop {
-        // A driver that fails may be one of several for a device: the disk that is missing says more.
+        // Ignore load errors: another driver may handle the device, and a missing disk is reported anyway.
         loader.load();
         if let Some(found) = look()? {
             return Ok(Some(found));
@@ -188,19 +188,19 @@ fn until_found<T>(
     }
 }
 
-/// Disks, by name.
+/// Returns all disks, sorted by name.
 fn whole_disks() -> Vec<PathBuf> {
     disks::candidates(Path::new(SYS_BLOCK), &[])
 }
 
-/// CDs first, then disks: a USB stick is one.
+/// Returns possible boot media: CD drives first, then disks, which include USB sticks.
 fn media() -> Vec<PathBuf> {
     let names = fs::read_dir(SYS_BLOCK).into_iter().flatten().flatten().map(|entry| entry.file_name());
     let cds = names.filter(|name| name.as_encoded_bytes().starts_with(b"sr"));
     cds.map(|name| Path::new("/dev").join(name)).chain(whole_disks()).collect()
 }
 
-/// The device of a partition, once the kernel has found it.
+/// Returns a partition's device, or `None` if the kernel has not detected it yet.
 fn partition(disk: &Path, part: Part) -> Option<PathBuf> {
     let all = loops::partitions(disk).ok()?;
     Some(all.into_iter().find(|partition| partition.number == part.number())?.device)
@@ -224,7 +224,7 @@ fn mount(device: &Path, filesystem: &str) -> Result<(), String> {
         .map_err(|e| format!("cannot mount {filesystem} {shown}: {e}"))
 }
 
-/// The layers in a folder as devices, and what the image is.
+/// Attaches the layers in a directory to loop devices, and returns them with the image's description.
 fn layers(folder: &Path) -> Result<(Vec<LoopDevice>, Contents), String> {
     let path = folder.join(Contents::FILE);
     let mut text = String::new();

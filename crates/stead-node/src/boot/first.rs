@@ -1,4 +1,4 @@
-//! The first stage: observes the machine's parts, makes its root, and enters it.
+//! The first boot stage: discovers the machine's drives, assembles the root filesystem and switches to it.
 
 use super::{BootPlan, Device, Facts, SELF_PATH, apply::apply, bare, fork, plan};
 use crate::{
@@ -29,21 +29,20 @@ use stead_model::{
     text,
 };
 
-/// How long drives are waited for: the kernel finds virtio drives within milliseconds, under emulation or on slow hosts
-/// within seconds.
+/// How long to wait for drives. Virtio drives normally appear within milliseconds, but can take seconds under emulation
+/// or on a slow host.
 const DRIVES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two looks for drives.
 const DRIVES_PAUSE: Duration = Duration::from_millis(2);
-/// Largest file read from the spec drive, in bytes: a bound against a broken drive.
+/// Maximum size of a file on the spec drive, in bytes. Protects against a corrupt drive.
 const MAX_SPEC_BYTES: u64 = text::MAX_TEXT_BYTES as u64;
 
-/// One entry for each virtio device that its bus driver has found.
 const SYS_BLOCK: &str = "/sys/block";
 const VIRTIO_DEVICES: &str = "/sys/bus/virtio/devices";
 
-/// Runs as `/init` of an initrd. The second stage runs in the same process: starting the program again from the new
-/// root would cost an emulated machine half a second for translating it again. Without a new root, the state has the
-/// reason.
+/// Runs the first stage as the initrd's `/init`. If the root cannot be assembled, the returned state holds the reason.
+///
+/// The second stage continues in the same process, because an exec would cost an emulated machine half a second of
+/// binary translation.
 pub fn vm() -> BootState {
     let mut state = BootState::new(Mode::Vm);
     for (source, target, filesystem) in
@@ -52,7 +51,7 @@ pub fn vm() -> BootState {
         let _ = fs::create_dir_all(target);
         let _ = mount_filesystem(source, Path::new(target), filesystem, &[], "");
     }
-    // Until then ctrl-alt-del, by which some machines are asked to end, resets them at once.
+    // Some VMMs request shutdown with Ctrl-Alt-Del, which would otherwise reset the machine immediately.
     let _ = reboot(RebootCommand::CadOff);
     open_console();
     quiet_kernel();
@@ -67,7 +66,7 @@ pub fn vm() -> BootState {
     state
 }
 
-/// The initrd has no /dev/console when the kernel opens it, so our output would be lost.
+/// Attaches stdio to the console. The initrd has no /dev/console when the kernel starts init, so output would be lost.
 fn open_console() {
     if let Ok(console) = fs::OpenOptions::new().read(true).write(true).open("/dev/console") {
         let _ = rustix::stdio::dup2_stdin(&console);
@@ -76,7 +75,7 @@ fn open_console() {
     }
 }
 
-/// Only warnings and worse: each line on an emulated serial console takes a millisecond.
+/// Limits the kernel console to warnings and errors. Each line costs a millisecond on an emulated serial console.
 fn quiet_kernel() {
     let _ = fs::write("/proc/sys/kernel/printk", "4 4 1 4");
 }
@@ -98,16 +97,16 @@ fn vm_root(state: &mut BootState) -> Result<(), String> {
         if layers > 0 {
             make_vm_root(state, layers, Upper::Tmpfs(None))?;
         }
-        fork::wait(&spec_drive, sys_block).map_err(|e| format!("wait for a spec: {e}"))?;
+        fork::wait(&spec_drive, sys_block).map_err(|e| format!("cannot read the fork's node spec: {e}"))?;
         state.begin_again();
     }
     let (spec, layers) = read_vm_spec(state, &spec_drive)?;
     let upper = match spec.root {
-        // The template has made it.
+        // The template has already mounted the root.
         RootUpper::Tmpfs if template.is_some_and(|layers| layers > 0) => return Ok(()),
         RootUpper::Tmpfs => Upper::Tmpfs(None),
         RootUpper::Disk(serial) => {
-            // The data disk's filesystem is one of them.
+            // The driver for the data disk's filesystem is one of the deferred modules.
             state.load_later_modules();
             Upper::Disk(wait_for(&[serial], sys_block)?.remove(0))
         }
@@ -115,17 +114,17 @@ fn vm_root(state: &mut BootState) -> Result<(), String> {
     make_vm_root(state, layers, upper)
 }
 
-/// Reads the spec drive: the node's spec and how many layers it has.
+/// Reads the node spec and the number of layers from the spec drive.
 fn read_vm_spec(state: &mut BootState, spec_drive: &Path) -> Result<(NodeSpec, u32), String> {
     let (node, boot) = read_spec_drive(spec_drive)?;
     let boot = boot.map(|text| text::from_json::<VmBoot>(VmBoot::FILE, &text).map_err(|e| e.to_string()));
     if let Some(Ok(VmBoot { fork: Some(fork), .. })) = &boot {
-        fork::become_own(fork).map_err(|e| format!("cannot become a machine of its own: {e}"))?;
+        fork::become_own(fork).map_err(|e| format!("cannot set the fork's clock and random seed: {e}"))?;
         state.macs.clone_from(&fork.macs);
     }
-    // The kernel makes it up when it is first read, so no template may read it.
+    // The kernel generates the boot ID on first read, so a template must not read it.
     state.boot_id = read_line("/proc/sys/kernel/random/boot_id");
-    // The agent's certificates are in the spec: from here on a rescue state can answer.
+    // The spec holds the agent's certificates, so from here on a node in rescue mode can serve the API.
     let spec = read_spec(&node)?;
     state.spec = Some(spec.clone());
     let boot = boot.ok_or("the spec drive has no boot.json")??;
@@ -143,7 +142,7 @@ fn make_vm_root(state: &mut BootState, layers: u32, upper: Upper) -> Result<(), 
     make_root_of(state, layers, disks_by_serial(), upper)
 }
 
-/// The disks that are not the machine's own drives.
+/// Returns the attached disks by serial, excluding the layer and spec drives.
 fn disks_by_serial() -> BTreeMap<String, Device> {
     disks::serials(Path::new(SYS_BLOCK))
         .into_iter()
@@ -152,7 +151,7 @@ fn disks_by_serial() -> BTreeMap<String, Device> {
         .collect()
 }
 
-/// The root of a machine with a kernel of its own.
+/// Mounts the root of a machine that runs its own kernel.
 fn make_root_of(
     state: &mut BootState,
     layers: Vec<PathBuf>,
@@ -175,15 +174,15 @@ fn make_root_of(
     Ok(())
 }
 
-/// The root of a bare machine. It may have no spec yet: then the second stage asks for it.
+/// Mounts the root of a bare-metal machine. If there is no spec yet, the second stage fetches it.
 fn bare_root(state: &mut BootState, carrier: &Carrier, command_line: &str) -> Result<(), String> {
-    // Loop devices and the filesystems of disks are among them.
+    // The deferred modules include the loop driver and disk filesystems.
     state.load_later_modules();
     state.boot_id = read_line("/proc/sys/kernel/random/boot_id");
     let (mut machine, mut warnings) = (Bare::default(), Vec::new());
     let found = bare::find(carrier, command_line, &mut machine, &mut |warning| warnings.push(warning));
     warnings.into_iter().for_each(|warning| state.warn(warning));
-    // Also when there is no image: then the other slot's may boot.
+    // Record this even if no image was found, so that the node can fall back to the other slot.
     state.bare = Some(machine.clone());
     let found = found?;
     state.note("image found");
@@ -205,13 +204,14 @@ fn bare_root(state: &mut BootState, carrier: &Carrier, command_line: &str) -> Re
     let upper = match spec.map(|spec| spec.root) {
         Some(RootUpper::Disk(serial)) => {
             let disk = disks.get(&serial).map(|disk| Path::new("/dev").join(&disk.name));
-            Upper::Disk(disk.ok_or_else(|| format!("there is no disk with serial {serial}"))?)
+            Upper::Disk(disk.ok_or_else(|| format!("no disk with serial {serial} found"))?)
         }
         Some(RootUpper::Tmpfs) => Upper::Tmpfs(None),
         None if machine.ticket.is_some() => Upper::Tmpfs(None),
         None => {
             return Err(format!(
-                "this machine has no node spec: make its disk or medium with --spec, write a tar with node.json to the partition {}, or have `stead serve` boot it",
+                "this machine has no node spec: build its disk or boot medium with --spec, write a tar \
+                 archive containing node.json to partition {}, or boot it from `stead serve`",
                 Part::Spec.label()
             ));
         }
@@ -219,7 +219,7 @@ fn bare_root(state: &mut BootState, carrier: &Carrier, command_line: &str) -> Re
     make_root_of(state, found.layers.clone(), disks, upper)
 }
 
-/// The directory for assembling the root, created if the initrd lacks it.
+/// Returns the directory in which the root is assembled, creating it if necessary.
 fn staging(path: &str) -> PathBuf {
     let _ = fs::create_dir_all(path);
     path.into()
@@ -237,7 +237,8 @@ fn make_root(state: &mut BootState, facts: &Facts) -> Result<(), String> {
     Ok(())
 }
 
-/// Enters a root in memory with only this program, so that the state can still be reported. `staging` is a directory.
+/// Switches to an in-memory root that contains only this binary, so that the node can still report why it failed.
+/// `directory` is used for staging.
 fn enter_rescue(state: &mut BootState, directory: &Path, why: String) {
     say(format_args!("rescue: {why}"));
     state.rescue = Some(why);
@@ -254,23 +255,23 @@ fn enter_rescue(state: &mut BootState, directory: &Path, why: String) {
         console: None,
     };
     if let Err(e) = make_root(state, &facts) {
-        state.warn(format!("rescue root: {e}"));
+        state.warn(format!("cannot mount the rescue root: {e}"));
     }
 }
 
-/// Starts this program again in the new root. Returns the state if that fails.
+/// Re-executes this binary in the new root. Returns only if that fails.
 fn hand_over(mut state: BootState) -> BootState {
     if let Err(e) = close_inherited().and_then(|()| state.save()) {
-        state.warn(format!("hand over to the second stage: {e}"));
+        state.warn(format!("cannot pass the boot state to the second stage: {e}"));
         return state;
     }
     let error = Command::new(SELF_PATH).arg("run").env_clear().exec();
-    state.warn(format!("start {SELF_PATH}: {error}"));
-    state.rescue.get_or_insert_with(|| format!("start {SELF_PATH}: {error}"));
+    state.warn(format!("cannot start {SELF_PATH}: {error}"));
+    state.rescue.get_or_insert_with(|| format!("cannot start {SELF_PATH}: {error}"));
     state
 }
 
-/// Closes inherited descriptors, which could lead back into the host's tree.
+/// Marks inherited file descriptors close-on-exec, because they could give access to the host's filesystem.
 fn close_inherited() -> io::Result<()> {
     let open: Vec<i32> = fs::read_dir("/proc/self/fd")?
         .flatten()
@@ -278,8 +279,8 @@ fn close_inherited() -> io::Result<()> {
         .filter(|fd| *fd > 2)
         .collect();
     for fd in open {
-        // SAFETY: the descriptor is borrowed only for this call, which sets a flag. If it was closed meanwhile (the
-        // directory listing's own), the call fails with EBADF and nothing else happens.
+        // SAFETY: the descriptor is borrowed only to set a flag. If it is already closed, like the one used to list the
+        // directory, the call fails with EBADF and has no effect.
         #[allow(unsafe_code)]
         let fd = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
         let _ = rustix::io::fcntl_setfd(fd, rustix::io::FdFlags::CLOEXEC);
@@ -287,7 +288,7 @@ fn close_inherited() -> io::Result<()> {
     Ok(())
 }
 
-/// Waits for drives by serial; returns them in the given order.
+/// Waits for the drives with the given serials and returns their devices in the same order.
 fn wait_for(wanted: &[String], sys_block: &Path) -> Result<Vec<PathBuf>, String> {
     let until = Instant::now() + DRIVES_TIMEOUT;
     loop {
@@ -314,19 +315,16 @@ fn wait_for(wanted: &[String], sys_block: &Path) -> Result<Vec<PathBuf>, String>
     }
 }
 
-/// `node.json` and `boot.json` from the tar on the spec drive.
+/// Reads `node.json` and `boot.json` from the tar archive on the spec drive.
 fn read_spec_drive(device: &Path) -> Result<(String, Option<String>), String> {
-    let file = fs::File::open(device).map_err(|e| format!("open spec drive {}: {e}", device.display()))?;
+    let file = fs::File::open(device).map_err(|e| format!("cannot open spec drive {}: {e}", device.display()))?;
     read_spec_tar(io::BufReader::new(file))
 }
 
-/// `node.json` and `boot.json` from a tar.
-///
-/// # Errors
-/// A fragment: it is not a tar, or has no `node.json`.
+/// Reads `node.json` and, if present, `boot.json` from a tar archive.
 pub fn read_spec_tar(tar: impl io::Read) -> Result<(String, Option<String>), String> {
     use io::Read;
-    let bad = |e: io::Error| format!("spec drive: {e}");
+    let bad = |e: io::Error| format!("cannot read the spec drive: {e}");
     let (mut node, mut boot) = (None, None);
     for entry in tar::Archive::new(tar).entries().map_err(bad)? {
         let entry = entry.map_err(bad)?;
@@ -347,8 +345,8 @@ fn read_spec(text: &str) -> Result<NodeSpec, String> {
     NodeSpec::from_json("node.json", text).map_err(|e| e.to_string())
 }
 
-/// Runs as PID 1 of a namespace machine; `file` is a [`NamespaceBoot`]. Returns only if the new root could not be
-/// entered.
+/// Runs the first stage as PID 1 of a namespace machine. `file` contains a [`NamespaceBoot`]. Returns only if the
+/// second stage could not be executed.
 pub fn namespace(file: &Path) -> BootState {
     let mut state = BootState::new(Mode::Namespace);
     state.boot_id = read_line("/proc/sys/kernel/random/uuid");
@@ -360,17 +358,17 @@ pub fn namespace(file: &Path) -> BootState {
     hand_over(state)
 }
 
-/// Sets `staging` to the directory for a rescue root once a better one than the default is known.
+/// Mounts the root of a namespace machine. Updates `staging` once a better directory for a rescue root is known.
 fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> Result<(), String> {
-    let text = fs::read_to_string(file).map_err(|e| format!("read {}: {e}", file.display()))?;
+    let text = fs::read_to_string(file).map_err(|e| format!("cannot read {}: {e}", file.display()))?;
     let boot: NamespaceBoot =
         text::from_json(&file.display().to_string(), &text).map_err(|e| e.to_string())?;
     let spec_dir =
         fs::canonicalize(&boot.spec_dir).map_err(|e| format!("{}: {e}", boot.spec_dir.display()))?;
-    // It exists, and once the spec has been read nothing in it is needed any more.
+    // The spec directory exists, and its contents are not needed after the spec is read.
     staging.clone_from(&spec_dir);
     let path = spec_dir.join("node.json");
-    let text = fs::read_to_string(&path).map_err(|e| format!("read {}: {e}", path.display()))?;
+    let text = fs::read_to_string(&path).map_err(|e| format!("cannot read {}: {e}", path.display()))?;
     let spec = read_spec(&text)?;
     state.spec = Some(spec.clone());
     state.neighbours.clone_from(&boot.neighbours);
@@ -386,7 +384,7 @@ fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> 
         RootUpper::Tmpfs => Upper::Tmpfs(boot.root_limit.map(|b| b.0)),
         RootUpper::Disk(serial) => match boot.disks.get(serial) {
             Some(device) => Upper::Disk(device.clone()),
-            None => return Err(format!("there is no disk with serial {serial}")),
+            None => return Err(format!("no disk with serial {serial} found")),
         },
     };
     let (volumes, disks): (BTreeMap<_, _>, _) = boot.disks.into_iter().partition(|(_, path)| path.is_dir());
@@ -415,11 +413,12 @@ fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> 
     Ok(())
 }
 
-/// Devices that a namespace node gets if its host has them: for VMs as instances, and for pools in files.
+/// Devices passed through to a namespace node if the host has them. Engines need them for VM instances and file-backed
+/// pools.
 const OPTIONAL_DEVICES: [&str; 6] =
     ["kvm", "vhost-net", "vhost-vsock", "loop-control", "btrfs-control", "vsock"];
 
-/// The device node at a path, named as below /dev.
+/// Describes the device node at `path`, with its name relative to /dev.
 fn device_at(path: &Path) -> Option<Device> {
     let path = fs::canonicalize(path).ok()?;
     let found = stat(&path).ok()?;
@@ -437,7 +436,7 @@ fn device_at(path: &Path) -> Option<Device> {
     })
 }
 
-/// The path, in this mount namespace, of the terminal on standard input or output.
+/// Returns the path of the terminal on stdout, if it is visible in this mount namespace.
 fn console() -> Option<PathBuf> {
     if !rustix::termios::isatty(io::stdout()) {
         return None;

@@ -1,7 +1,7 @@
-//! The node's side of a fork: a machine that was saved before it knew what it is, and went on as another one.
+//! Resumes a fork: a machine restored from a boot snapshot that was taken before it had an identity.
 //!
-//! Between two instructions its drives got other content, and its memory other copies. So nothing that was read from a drive may be
-//! believed, and no random number may follow from what was known before.
+//! On restore, the drives have new contents and other forks have the same memory. Cached disk data must therefore be
+//! dropped, and the random number generator must be reseeded.
 #![allow(unsafe_code)]
 
 use crate::{disks, handle::say};
@@ -21,22 +21,18 @@ use std::{
 };
 use stead_model::node::{Fork, VmBoot};
 
-/// Pause between two looks at the spec drive.
 const PAUSE: Duration = Duration::from_millis(2);
-/// The largest sector of a drive, bytes; what is read past the kernel's memory begins and ends at such borders.
+/// The largest sector size, in bytes. O_DIRECT reads must be aligned to it.
 const SECTOR: usize = 4096;
 
-/// Has the kernel use at once what was written to its pool (linux/random.h); by itself it would do so within a minute.
+/// Reseeds the CRNG from the entropy pool immediately instead of within a minute (linux/random.h).
 const RNDRESEEDCRNG: Opcode = 0x5207;
-/// Drops what the kernel remembers of a block device's content (linux/fs.h).
+/// Drops a block device's buffer cache (linux/fs.h).
 const BLKFLSBUF: Opcode = 0x1261;
-/// Reads a block device's partitions again (linux/fs.h).
+/// Rereads a block device's partition table (linux/fs.h).
 const BLKRRPART: Opcode = 0x125F;
 
-/// Waits until the spec drive is not blank any more: until this is another machine.
-///
-/// # Errors
-/// The drive cannot be read.
+/// Waits until the spec drive is no longer blank, which means that the snapshot has been restored as a fork.
 pub(super) fn wait(spec_drive: &Path, sys_block: &Path) -> io::Result<()> {
     let drive = OpenOptions::new().read(true).custom_flags(OFlags::DIRECT.bits() as i32).open(spec_drive)?;
     let mut buffer = vec![0; 2 * SECTOR];
@@ -51,7 +47,7 @@ pub(super) fn wait(spec_drive: &Path, sys_block: &Path) -> io::Result<()> {
         thread::sleep(PAUSE);
     }
     forget(&drive)?;
-    // The layers are the same.
+    // The layer drives are unchanged, so their caches stay valid.
     for (_, drive) in disks::serials(sys_block).iter().filter(|(serial, _)| !disks::is_machine_drive(serial))
     {
         forget(&File::open(drive)?)?;
@@ -59,29 +55,26 @@ pub(super) fn wait(spec_drive: &Path, sys_block: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the kernel forget what it has read from a drive.
+/// Drops the kernel's cached data and partition table for a drive.
 fn forget(drive: &File) -> io::Result<()> {
-    // SAFETY: neither takes an argument.
+    // SAFETY: neither ioctl takes an argument.
     unsafe {
         ioctl(drive, NoArg::<BLKFLSBUF>::new())?;
         match ioctl(drive, NoArg::<BLKRRPART>::new()) {
-            // It can have none.
+            // The device does not support partitions.
             Err(Errno::INVAL) => Ok(()),
             other => Ok(other?),
         }
     }
 }
 
-/// Gives the machine its own time and random numbers.
-///
-/// # Errors
-/// The kernel refused.
+/// Sets the fork's clock and reseeds its random number generator.
 pub(super) fn become_own(fork: &Fork) -> io::Result<()> {
     let time = Duration::from_micros(fork.time_us);
     let time = Timespec { tv_sec: time.as_secs() as i64, tv_nsec: i64::from(time.subsec_nanos()) };
     clock_settime(ClockId::Realtime, time)?;
     let mut random = OpenOptions::new().write(true).open("/dev/urandom")?;
     random.write_all(&fork.seed.map(u64::to_ne_bytes).concat())?;
-    // SAFETY: it takes no argument.
+    // SAFETY: the ioctl takes no argument.
     Ok(unsafe { ioctl(&random, NoArg::<RNDRESEEDCRNG>::new()) }?)
 }

@@ -1,8 +1,7 @@
-//! The boot plan: the ordered steps that make the node's root, from observed facts.
+//! Plans the steps that assemble the node's root filesystem.
 //!
-//! [`plan`] makes every choice and touches nothing; [`apply`] executes the steps and makes no choices; [`first`]
-//! observes, plans and applies for a VM and for a namespace machine, and hands over to [`crate::run`]. Does not own
-//! services, network and data disks, which follow in the new root.
+//! [`plan`] makes every decision and has no side effects. [`apply`] executes the steps. The `first_stage` module
+//! gathers the facts and calls both. Services, networking and data disks are set up later, by the second stage.
 
 pub mod apply;
 mod bare;
@@ -22,160 +21,139 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where `stead-node` is in the root of a namespace, and is started again as PID 1.
+/// Path of `stead-node` inside a namespace machine's root, from which PID 1 is re-executed.
 pub const SELF_PATH: &str = stead_model::node::NODE_PROGRAM;
 
-/// Most layers in one root: overlayfs allows 500 lower layers.
+/// Maximum number of layers, which is overlayfs's limit on lower directories.
 pub const MAX_LAYERS: usize = 500;
 
 /// A device node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
-    /// Its name below /dev, e.g. `net/tun`.
+    /// Path relative to /dev, such as `net/tun`.
     pub name: String,
-    /// Block or character device.
+    /// True for a block device, false for a character device.
     pub block: bool,
-    /// Major number.
     pub major: u32,
-    /// Minor number.
     pub minor: u32,
-    /// Mode bits.
+    /// Permission bits.
     pub mode: u32,
 }
 
-/// Everything the plan depends on.
+/// The inputs to [`plan`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
-    /// VM or namespace.
     pub mode: Mode,
-    /// Layers, lowest first: block devices with squashfs (VM) or directories (namespace). Empty: an empty root in
-    /// memory, for rescue.
+    /// The layers, lowest first: squashfs block devices in a VM, directories in a namespace. An empty list selects an
+    /// in-memory rescue root.
     pub layers: Vec<PathBuf>,
-    /// An existing directory on which everything is assembled.
+    /// An existing directory in which the root is assembled.
     pub staging: PathBuf,
-    /// Where changes are written.
+    /// Backing store of the overlay's writable layer.
     pub upper: Upper,
-    /// Hierarchies to mount.
+    /// The cgroup hierarchies to mount.
     pub cgroups: Layout,
-    /// Devices by serial.
+    /// Attached block devices, by serial.
     pub disks: BTreeMap<String, Device>,
-    /// Disks that are folders, by serial.
+    /// Attached disks that are host directories, by serial.
     pub volumes: BTreeMap<String, PathBuf>,
-    /// Device nodes of a namespace's /dev that depend on the host, e.g. `kvm`.
+    /// Host-dependent device nodes to create in a namespace's /dev, such as `kvm`.
     pub devices: Vec<Device>,
-    /// The console to bind, when it is a terminal with a path.
+    /// The terminal to bind-mount as /dev/console, if any.
     pub console: Option<PathBuf>,
 }
 
-/// One step.
+/// One step of a boot plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// Separate this mount namespace from its host's.
+    /// Stops mount events from propagating to and from the host.
     MakePrivate,
-    /// Make a directory that only root can look into.
+    /// Creates a directory with mode 0700.
     Private {
-        /// Where.
         path: PathBuf,
     },
-    /// Make a directory and its parents.
+    /// Creates a directory and its parents.
     Directory {
-        /// Where.
         path: PathBuf,
     },
-    /// Change into this directory: overlay options are limited to 4096 bytes, so layers are named relative to it.
+    /// Changes the working directory. Overlay mount options are limited to 4096 bytes, so layers are given as relative
+    /// paths.
     Enter {
-        /// Where.
         path: PathBuf,
     },
-    /// Mount a filesystem.
+    /// Mounts a filesystem.
     Mount {
-        /// A device or another word.
+        /// A device path, or a label for a virtual filesystem.
         source: String,
-        /// Where; it exists.
+        /// An existing mount point.
         target: PathBuf,
-        /// Type.
         filesystem: String,
-        /// Flags.
         flags: Vec<Flag>,
-        /// Options of the filesystem's own.
+        /// Filesystem-specific options.
         data: String,
     },
-    /// Bind a directory or file to a second place.
+    /// Bind-mounts a directory or file recursively.
     Bind {
-        /// What.
         source: PathBuf,
-        /// Where; it exists.
+        /// An existing mount point.
         target: PathBuf,
     },
-    /// As [`Step::Bind`], when there is such a thing: kernels differ.
+    /// Bind-mounts `source` if `target` exists, which depends on the kernel.
     Expose {
-        /// What.
         source: PathBuf,
-        /// Where.
         target: PathBuf,
     },
-    /// Show a directory or file in its own place, read-only, when there is one.
+    /// Makes a directory or file read-only, if it exists.
     ReadOnly {
-        /// Where.
         path: PathBuf,
     },
-    /// Show a copy of a file's content in its place: writing to it appears to succeed and changes nothing else.
+    /// Mounts a copy over a file, so that writes appear to succeed but do not reach the original.
     Shadow {
-        /// The file.
         path: PathBuf,
-        /// The copy, made here.
+        /// Where to create the copy.
         copy: PathBuf,
     },
-    /// Make an empty file.
+    /// Creates an empty file.
     File {
-        /// Where.
         path: PathBuf,
     },
-    /// Make a device node.
+    /// Creates a device node.
     Node {
         /// The /dev directory.
         folder: PathBuf,
-        /// What.
         device: Device,
     },
-    /// Make a symbolic link.
+    /// Creates a symbolic link.
     Symlink {
-        /// Where.
         path: PathBuf,
-        /// Its content.
+        /// The link's target.
         to: PathBuf,
     },
-    /// Format the data disk if it is entirely blank, with the tools of the layers, and mount it.
+    /// Mounts the data disk, first formatting it with the image's tools if it is completely blank.
     DataDisk {
-        /// Device.
         device: PathBuf,
-        /// Where.
         target: PathBuf,
-        /// A root that has the tools.
+        /// A root filesystem that contains the mkfs tools.
         tools: PathBuf,
     },
-    /// Unmount.
     Unmount {
-        /// Where.
         path: PathBuf,
     },
-    /// Bind this program's file, read-only, into the new root, so that all nodes of the host share its pages in memory.
-    /// If it cannot be bound, it is copied.
+    /// Bind-mounts this binary read-only into the new root, so that all nodes on the host share its pages. Falls back
+    /// to copying it.
     InstallSelf {
         /// The path in the new root.
         path: PathBuf,
     },
-    /// Remove the initrd's files, which otherwise stay in memory.
+    /// Deletes the initrd's files to free their memory.
     FreeInitrd,
-    /// Make this the root by pivot_root and detach everything of the host.
+    /// Switches to the new root with pivot_root and detaches the host's mounts.
     PivotRoot {
-        /// The new root.
         root: PathBuf,
     },
-    /// Make this the root of a VM: the initrd's root cannot be pivoted, so the mount is moved over it.
+    /// Switches to the new root in a VM. The initramfs cannot be pivoted, so the new root is moved over it.
     MoveRoot {
-        /// The new root.
         root: PathBuf,
     },
 }
@@ -183,24 +161,21 @@ pub enum Step {
 /// A step, and whether the boot can continue without it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Planned {
-    /// The step.
     #[serde(flatten)]
     pub step: Step,
-    /// Whether its failure is only a warning.
+    /// If true, a failure is only a warning.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub optional: bool,
 }
 
-/// The steps that make a root, in order.
+/// The ordered steps that assemble a root filesystem.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct BootPlan(pub Vec<Planned>);
 
-/// A plan is impossible.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// Too many layers.
-    #[error("{0} layers are more than the {MAX_LAYERS} that overlayfs allows")]
+    #[error("the image has {0} layers, but overlayfs allows at most {MAX_LAYERS}")]
     TooManyLayers(usize),
 }
 
@@ -231,10 +206,7 @@ fn mount(source: &str, target: PathBuf, filesystem: &str, flags: &[Flag], data: 
     }
 }
 
-/// The plan for these facts.
-///
-/// # Errors
-/// More layers than overlayfs allows.
+/// Plans the boot. Fails if there are more layers than overlayfs allows.
 pub fn plan(facts: &Facts) -> Result<BootPlan, PlanError> {
     if facts.layers.len() > MAX_LAYERS {
         return Err(PlanError::TooManyLayers(facts.layers.len()));
@@ -264,7 +236,7 @@ pub fn plan(facts: &Facts) -> Result<BootPlan, PlanError> {
     Ok(plan)
 }
 
-/// Layers, upper, and the overlay of them at `<staging>/root`.
+/// Plans the mounts of the layers, the writable layer and the overlay at `<staging>/root`.
 fn plan_root(facts: &Facts, plan: &mut BootPlan) {
     let staging = &facts.staging;
     let root = staging.join("root");
@@ -293,7 +265,7 @@ fn plan_root(facts: &Facts, plan: &mut BootPlan) {
     if let Upper::Disk(device) = &facts.upper {
         let tools = staging.join("tools");
         plan.must(Step::Directory { path: tools.clone() });
-        // An overlay without upper needs two lower layers: the empty `data` directory is the second.
+        // An overlay without an upper directory needs two lower layers, so add the empty `data` directory.
         plan.must(mount(
             "stead-tools",
             tools.clone(),
@@ -321,10 +293,10 @@ fn plan_root(facts: &Facts, plan: &mut BootPlan) {
     ));
 }
 
-/// Folders that the tools for preparing a disk (mkfs, modprobe) need.
+/// Directories that mkfs and modprobe need in their root.
 const TOOL_FOLDERS: [&str; 3] = ["dev", "proc", "sys"];
 
-/// overlayfs names the topmost layer first.
+/// Returns the `lowerdir` option, which lists the topmost layer first.
 fn lower_dirs(layers: usize) -> String {
     (0..layers).rev().map(|n| format!("layer/{n}")).collect::<Vec<_>>().join(":")
 }
@@ -338,7 +310,7 @@ fn plan_kernel_filesystems(facts: &Facts, root: &Path, plan: &mut BootPlan) {
     match facts.mode {
         Mode::Vm => plan.mount("devtmpfs", dev.clone(), "devtmpfs", &[Nosuid], "mode=0755"),
         Mode::Namespace => {
-            // 64 KiB would be enough for nodes and links; 4 MiB leaves room for engines' files.
+            // Device nodes and symlinks fit in 64 KiB. The rest is for files that engines put in /dev.
             plan.mount("dev", dev.clone(), "tmpfs", &[Nosuid], "mode=0755,size=4m");
             plan_namespace_devices(facts, &dev, plan);
         }
@@ -376,20 +348,22 @@ fn plan_kernel_filesystems(facts: &Facts, root: &Path, plan: &mut BootPlan) {
     }
     plan.mount("tmp", root.join("tmp"), "tmpfs", &[Nosuid, Nodev], "mode=1777");
     if facts.mode == Mode::Vm {
-        // In a namespace they are empty: they belong to the host.
+        // In a namespace these belong to the host, so they are not mounted.
         plan.may_mount("securityfs", root.join("sys/kernel/security"), "securityfs", &all, "");
         plan.may_mount("tracefs", root.join("sys/kernel/tracing"), "tracefs", &all, "");
         plan.may_mount("bpf", root.join("sys/fs/bpf"), "bpf", &all, "mode=0700");
     }
 }
 
-/// Where in /dev a sysfs is mounted that nothing covers, as LXC does for nested containers.
+/// Path under /dev of a fully visible sysfs. LXC uses the same path for nested containers.
 const WHOLE_SYSFS: &str = ".lxc/sys";
 
-/// Covers the host's memory blocks in a namespace's sysfs. An engine counts them when it reports its resources, which
-/// each member asks of every other: three files for each 128 MiB of the host. /proc/meminfo has the sum.
+/// Hides the host's memory blocks in a namespace's sysfs. An engine reads three files per 128 MiB block whenever it
+/// reports its resources, and every member queries every other. Without the blocks it uses the total from
+/// /proc/meminfo.
 ///
-/// The kernel lets a user namespace (of an unprivileged container) mount a sysfs only where another one is seen whole.
+/// A second, unmasked sysfs is mounted too, because the kernel only lets an unprivileged container mount sysfs if one
+/// is fully visible.
 fn hide_memory_blocks(root: &Path, flags: &[Flag], plan: &mut BootPlan) {
     plan.must(Step::Private { path: root.join(WHOLE) });
     plan.mount("sysfs", root.join("dev").join(WHOLE_SYSFS), "sysfs", flags, "");
@@ -398,13 +372,13 @@ fn hide_memory_blocks(root: &Path, flags: &[Flag], plan: &mut BootPlan) {
     plan.may_mount("stead", root.join("sys/devices/system/memory"), "tmpfs", &read_only, "mode=0555,size=4k");
 }
 
-/// Below /dev, for the kernel alone: it lets an unprivileged container mount a proc or sysfs only where a whole one is seen
-/// (`mount_too_revealing` in fs/namespace.c), and those in their usual places are partly covered. The name is LXC's for the
-/// same purpose: container runtimes pass over it when they look for the devices of a privileged container.
+/// Directory for unmasked proc and sysfs mounts. The kernel only lets an unprivileged container mount proc or sysfs if
+/// a fully visible one exists (`mount_too_revealing` in fs/namespace.c), and the regular mounts are partly masked. The
+/// name is the one LXC uses, which container runtimes skip when they list devices for a privileged container.
 const WHOLE: &str = "dev/.lxc";
-/// Parts of /proc that act on the whole host and on nothing of a node's own.
+/// Entries of /proc that affect the entire host and are not namespaced.
 const HOST_PROC: [&str; 8] = ["acpi", "bus", "dynamic_debug", "fs", "irq", "mtrr", "scsi", "sysrq-trigger"];
-/// Parts of /proc/sys that the kernel keeps apart for the namespaces that a node has.
+/// Entries of /proc/sys that are scoped to the node's own namespaces.
 const OWN_SYSCTLS: [&str; 16] = [
     "net",
     "fs/mqueue",
@@ -423,8 +397,8 @@ const OWN_SYSCTLS: [&str; 16] = [
     "kernel/sem",
     "kernel/sem_next_id",
 ];
-/// The host's parameters that kubelets, kube-proxy and engines set, and end when they cannot; and those of its user
-/// namespace, which a node shares.
+/// Host-wide sysctls that the kubelet, kube-proxy or an engine must be able to write, or else it exits. Includes the
+/// limits of the user namespace, which the node shares with the host.
 const SHADOWED_SYSCTLS: [&str; 27] = [
     "fs/aio-max-nr",
     "fs/inotify/max_queued_events",
@@ -455,8 +429,8 @@ const SHADOWED_SYSCTLS: [&str; 27] = [
     "vm/swappiness",
 ];
 
-/// What a node writes to the kernel's files stays its own: the host's parameters and knobs are read-only, what belongs to the
-/// node's namespaces is not, and what programs insist on setting is a copy.
+/// Prevents a namespace node from changing the host's kernel settings. Host-wide settings become read-only, namespaced
+/// ones stay writable, and those that services insist on writing are replaced by copies.
 fn keep_off_the_host(root: &Path, plan: &mut BootPlan) {
     use Flag::{Nodev, Noexec, Nosuid};
     let (proc, sys, whole) = (root.join("proc"), root.join("sys"), root.join(WHOLE));
@@ -474,17 +448,17 @@ fn keep_off_the_host(root: &Path, plan: &mut BootPlan) {
         plan.may(Step::Shadow { path: proc.join("sys").join(key), copy });
     }
     plan.must(Step::ReadOnly { path: sys.clone() });
-    // The node's own interfaces: sysfs shows those of the network namespace that it was mounted in.
+    // Keep the node's own interfaces writable. sysfs shows the network namespace in which it was mounted.
     let interfaces = "devices/virtual/net";
     plan.may(Step::Expose { source: whole.join("sys").join(interfaces), target: sys.join(interfaces) });
 }
 
-/// Whether a serial, which comes from outside, is usable as a file name.
+/// Returns whether an untrusted serial is safe to use as a file name.
 fn is_file_name(name: &str) -> bool {
     !name.is_empty() && name != "." && name != ".." && !name.contains(['/', '\0'])
 }
 
-/// Character devices every node has (Documentation/admin-guide/devices.txt in the kernel).
+/// Character devices that every node gets (the kernel's Documentation/admin-guide/devices.txt).
 const STANDARD_DEVICES: [(&str, u32, u32, u32); 8] = [
     ("null", 1, 3, 0o666),
     ("zero", 1, 5, 0o666),
@@ -516,7 +490,7 @@ fn plan_namespace_devices(facts: &Facts, dev: &Path, plan: &mut BootPlan) {
             plan.may(Step::File { path: dev.join("console") });
             plan.may(Step::Bind { source: path.clone(), target: dev.join("console") });
         }
-        // Programs that write to the console find one, which discards their output.
+        // Without a terminal, /dev/console is a null device, so that processes can still open it.
         None => {
             plan.may(node(Device { name: "console".into(), block: false, major: 1, minor: 3, mode: 0o600 }))
         }

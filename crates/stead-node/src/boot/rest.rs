@@ -1,7 +1,7 @@
-//! The room behind the images on a bare machine's disk: the node takes it at its first boot, for what it keeps, if it is blank.
+//! Creates the data partition in the free space after the image slots of a bare-metal boot disk, on first boot.
 //!
-//! Changes the partition table in an order in which one of its copies is always whole. Formats nothing: a partition that is made here is
-//! blank, and the image's rules say what becomes of it.
+//! The partition table is updated in an order that always leaves one valid copy. Formatting is left to the image's disk
+//! rules.
 
 use crate::disks::{
     Decision, decide,
@@ -19,21 +19,21 @@ use stead_os::{
     loops,
 };
 
-/// Sectors to whose multiples partitions begin: 1 MiB.
+/// Partition alignment, in sectors (1 MiB).
 const ALIGNMENT: u64 = 2048;
-/// The least room that is taken, in sectors: 256 MiB.
+/// Minimum size of the data partition, in sectors (256 MiB).
 const LEAST: u64 = 512 << 10;
-/// How many places of the room are looked at besides those where signatures are. A disk that was in use before has something in some of
-/// them, though its old partition table was overwritten. On a disk with heads that takes some seconds, once.
+/// Number of samples read from the free space, in addition to the signature offsets. They detect a previously used disk
+/// whose partition table was overwritten. On a hard disk this takes a few seconds, on first boot only.
 const SAMPLES: u64 = 500;
-/// Bytes that are read at each of them.
+/// Size of each sample, in bytes.
 const SAMPLE: u64 = 64 << 10;
 
-/// Makes the partition for data, if there is none and its place is blank, or has what a node of ours kept there. Returns what a person should
-/// know of it.
+/// Creates the data partition if it is missing and its space is blank or holds a Stead data filesystem. Returns a
+/// warning for the operator if the space cannot be used.
 ///
 /// # Errors
-/// The disk cannot be read or written. The table is then as it was, or has the partition.
+/// Fails if the disk cannot be read or written. The table is then either unchanged or fully updated.
 pub(super) fn take(disk: &Path, table: &Table) -> io::Result<Option<String>> {
     if table.partitions.iter().any(|partition| partition.number == Part::Data.number()) {
         return Ok(None);
@@ -41,15 +41,17 @@ pub(super) fn take(disk: &Path, table: &Table) -> io::Result<Option<String>> {
     let mut file = File::open(disk)?;
     let sectors = file.seek(SeekFrom::End(0))? / SECTOR;
     let Some(grown) = with_data(table, sectors) else {
-        return Ok(Some(format!("{} has no room left for data: state is lost at reboot", disk.display())));
+        return Ok(Some(format!("{} has no free space for a data partition: state will be lost at reboot", disk.display())));
     };
     let (first, last) = grown.partitions.last().map_or((0, 0), |data| (data.first, data.last));
     let mut room = Window { file, start: first * SECTOR, size: (last + 1 - first) * SECTOR, at: 0 };
     let content = look(&mut room)?;
     if !is_usable(&content) {
         return Ok(Some(format!(
-            "the rest of {} contains {content} and was left unchanged, so state is lost at reboot. It may be the state of an earlier node \
-             whose disk image had another --slot-size. `blkdiscard -f -z -o {} {}` frees the space and permanently erases that data",
+            "the free space on {} contains {content} and was left unchanged, so state will be lost at \
+             reboot. It may hold the state of an earlier node whose disk image used a different \
+             --slot-size. To use the space, run `blkdiscard -f -z -o {} {}`, which permanently erases that \
+             data",
             disk.display(),
             room.start,
             disk.display()
@@ -59,25 +61,27 @@ pub(super) fn take(disk: &Path, table: &Table) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// Whether the space is blank or has a node's state. Damaged state also gets its partition, so that it can be repaired.
+/// Returns whether the space is blank or holds node state. Damaged state counts, so that it gets a partition and can be
+/// repaired.
 fn is_usable(content: &Content) -> bool {
     matches!(content, Content::Filesystem { label, .. } if label == DATA_LABEL)
         || decide(content, Filesystem::Ext4, DATA_LABEL) != Decision::Refuse
 }
 
-/// The table with a partition for data, on a disk of so many sectors. `None` if there is no room.
+/// Returns the table with a data partition added for a disk of `sectors` sectors, or `None` if there is too little free
+/// space.
 fn with_data(table: &Table, sectors: u64) -> Option<Table> {
     let mut grown = Table { sectors: sectors.max(table.sectors), ..table.clone() };
-    // On a disk that is larger than the image, the image's second copy of the table lies before the room.
+    // If the disk is larger than the image, skip the image's backup GPT.
     let behind = if sectors > table.sectors { table.sectors } else { table.free_from() };
     let first = behind.next_multiple_of(ALIGNMENT);
-    // The end is aligned, too, so that a filesystem has whole blocks.
+    // Align the end too, so that the partition holds a whole number of filesystem blocks.
     let last = (grown.last_usable() + 1) / ALIGNMENT * ALIGNMENT;
     if last < first + LEAST {
         return None;
     }
     let Guid(mut id) = table.disk;
-    // One of its own on this disk: the others are made of a digest.
+    // Derive a unique GUID from the disk's. The other partitions' GUIDs come from a digest.
     id[0] ^= 0xff;
     grown.partitions.push(Partition {
         number: Part::Data.number(),
@@ -90,8 +94,8 @@ fn with_data(table: &Table, sectors: u64) -> Option<Table> {
     Some(grown)
 }
 
-/// Writes a table to a disk that has an older one. A power cut leaves one that is whole: the second copy is at the disk's end before the first
-/// one changes, and the kernel is told to look there (`gpt` on its command line).
+/// Replaces a disk's partition table so that a power loss leaves a valid copy. The backup GPT is synced before the
+/// primary changes, and the `gpt` kernel argument makes the kernel fall back to the backup.
 fn write(disk: &Path, table: &Table) -> io::Result<()> {
     let file = File::options().read(true).write(true).open(disk)?;
     let (at, second) = table.second_copy();
@@ -103,7 +107,7 @@ fn write(disk: &Path, table: &Table) -> io::Result<()> {
     loops::reread_partitions(disk).map_err(io::Error::other)
 }
 
-/// What is in the room. [`probe::probe`] knows where signatures are; what has none there may still be somebody's.
+/// Probes the free space. It is also sampled, because it may hold data without a known signature.
 fn look(room: &mut Window) -> io::Result<Content> {
     let size = room.size;
     let content = probe::probe(room, size)?;
@@ -114,19 +118,19 @@ fn look(room: &mut Window) -> io::Result<Content> {
     for at in samples(size) {
         room.file.read_exact_at(&mut bytes, room.start + at)?;
         if bytes.iter().any(|byte| *byte != 0) {
-            return Ok(Content::Other("data of an earlier use"));
+            return Ok(Content::Other("data from earlier use"));
         }
     }
     Ok(Content::Blank)
 }
 
-/// Places spread over a room, in ascending order.
+/// Returns ascending sample offsets spread over `size` bytes.
 fn samples(size: u64) -> impl Iterator<Item = u64> {
     let step = (size / SAMPLES).max(SAMPLE).next_multiple_of(SAMPLE);
     (0..SAMPLES).map(move |n| n * step).take_while(move |at| at + SAMPLE <= size)
 }
 
-/// A part of a disk as if it were one.
+/// A byte range of a disk, readable as if it were a separate device.
 #[derive(Debug)]
 struct Window {
     file: File,
@@ -178,25 +182,25 @@ mod tests {
 
     #[test]
     fn data_get_what_is_left() {
-        // As `dd` leaves it on a disk of 10 GiB.
+        // An image written with `dd` to a 10 GiB disk.
         let grown = with_data(&table(101 * MIB), 10 * 1024 * MIB).unwrap();
         let data = &grown.partitions[1];
         assert_eq!((data.number, data.name.as_str()), (7, "stead-data"));
         assert_eq!((data.first, data.last + 1), (101 * MIB, 10 * 1024 * MIB - MIB));
         let (at, copy) = table(101 * MIB).second_copy();
-        assert!(data.first >= at + copy.len() as u64 / SECTOR, "the room is not blank");
+        assert!(data.first >= at + copy.len() as u64 / SECTOR, "the data partition overlaps the old backup GPT");
         assert_eq!(grown.sectors, 10 * 1024 * MIB);
         assert!(data.last <= grown.last_usable());
-        // On a disk that is no larger than the image.
+        // A disk that is no larger than the image.
         assert_eq!(with_data(&table(101 * MIB), 101 * MIB), None);
     }
 
-    /// A disk in a file: what `take` decides, up to the kernel's part.
+    /// Probes a file-backed disk with the given bytes written to its free space.
     fn room(written: &[(u64, &[u8])]) -> Content {
         let file = tempfile::tempfile().unwrap();
         let size = 400 << 20;
         file.set_len(size + (1 << 20)).unwrap();
-        // What is before the room does not count.
+        // Data before the free space is ignored.
         file.write_all_at(&[1; 512], 1 << 19).unwrap();
         for (at, bytes) in written {
             file.write_all_at(bytes, (1 << 20) + at).unwrap();
@@ -207,9 +211,9 @@ mod tests {
     #[test]
     fn only_a_blank_room_is_taken() {
         assert_eq!(room(&[]), Content::Blank);
-        // A filesystem that began before the room has its data anywhere.
-        assert_eq!(room(&[(200 << 20, &[7; 2 << 20])]), Content::Other("data of an earlier use"));
-        // The second copy of the table that the disk had before.
+        // A filesystem that started before the free space can have data anywhere in it.
+        assert_eq!(room(&[(200 << 20, &[7; 2 << 20])]), Content::Other("data from earlier use"));
+        // The backup GPT from the disk's previous use.
         assert!(matches!(room(&[((400 << 20) - 512, b"EFI PART")]), Content::Other(_)));
         let kept = room(&[(1024 + 0x38, &[0x53, 0xef]), (1024 + 0x78, DATA_LABEL.as_bytes())]);
         assert_eq!(decide(&kept, Filesystem::Ext4, DATA_LABEL), Decision::Use);
@@ -224,7 +228,7 @@ mod tests {
             let all: Vec<u64> = samples(size).collect();
             prop_assert!(all.len() <= SAMPLES as usize && all.is_sorted());
             prop_assert!(all.last().is_none_or(|at| at + SAMPLE <= size));
-            // Nothing larger than two steps escapes.
+            // The samples cover the entire region.
             prop_assert!(size < SAMPLE * SAMPLES * 2 || all.len() as u64 > SAMPLES / 2);
         }
     }

@@ -1,4 +1,4 @@
-//! Whatever the facts, a plan uses nothing before it is made.
+//! Checks that a boot plan never uses a path before creating it, for arbitrary facts.
 
 use super::*;
 use proptest::prelude::*;
@@ -29,13 +29,13 @@ fn facts(mode: Mode, layers: usize, disk: bool, v1: bool, serials: &[String]) ->
     }
 }
 
-/// Follows a plan with a model of what exists, as strictly as the kernel would.
+/// Simulates a plan against the set of existing paths, as strictly as the kernel would.
 fn check(facts: &Facts, plan: &BootPlan) -> Result<(), String> {
     let mut there: BTreeSet<PathBuf> = [facts.staging.clone(), "/dev".into(), "/".into()].into();
     let mut cwd = PathBuf::from("/");
     let mut left = false;
     let has = |there: &BTreeSet<PathBuf>, p: &Path| {
-        there.contains(p).then_some(()).ok_or(format!("{p:?} is used before it is made"))
+        there.contains(p).then_some(()).ok_or(format!("{p:?} is used before it is created"))
     };
     for Planned { step, .. } in &plan.0 {
         if left {
@@ -51,7 +51,7 @@ fn check(facts: &Facts, plan: &BootPlan) -> Result<(), String> {
             }
             Step::Mount { target, data, filesystem, .. } => {
                 has(&there, target)?;
-                // The mount covers what was below.
+                // A mount hides everything below its target.
                 there.retain(|p| p == target || !p.starts_with(target));
                 if filesystem == "overlay" {
                     for option in data.split(',') {
@@ -60,7 +60,7 @@ fn check(facts: &Facts, plan: &BootPlan) -> Result<(), String> {
                             has(&there, &cwd.join(dir))?;
                         }
                     }
-                    // Every layer has these.
+                    // Every image has these directories.
                     there.extend(["dev", "proc", "sys"].map(|d| target.join(d)));
                 }
             }
@@ -68,7 +68,7 @@ fn check(facts: &Facts, plan: &BootPlan) -> Result<(), String> {
                 has(&there, target)?;
                 has(&there, tools)?;
             }
-            // What the kernel's own filesystems have in them is there, or is passed over.
+            // Paths inside proc and sysfs either exist or are skipped.
             Step::Bind { target: path, .. }
             | Step::Expose { target: path, .. }
             | Step::ReadOnly { path }
@@ -116,7 +116,7 @@ proptest! {
         let facts = facts(mode, layers, disk, v1, &serials);
         let plan = plan(&facts).unwrap();
         prop_assert_eq!(check(&facts, &plan), Ok(()));
-        // The plan survives serialisation.
+        // The plan round-trips through JSON.
         let text = serde_json::to_string(&plan).unwrap();
         prop_assert_eq!(serde_json::from_str::<BootPlan>(&text).unwrap(), plan);
     }
@@ -125,7 +125,7 @@ proptest! {
     fn the_last_layer_lies_on_top(vm: bool, layers in 1usize..60) {
         let facts = facts(if vm { Mode::Vm } else { Mode::Namespace }, layers, false, false, &[]);
         let plan = plan(&facts).unwrap();
-        // Which source each `layer/N` shows.
+        // Map each `layer/N` to its source.
         let shown: Vec<(PathBuf, PathBuf)> = plan.0.iter().filter_map(|p| match &p.step {
             Step::Mount { source, target, filesystem, .. } if filesystem == "squashfs" => Some((target.clone(), source.into())),
             Step::Bind { source, target } if source.starts_with("/source") => Some((target.clone(), source.clone())),

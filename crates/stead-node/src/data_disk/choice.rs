@@ -1,13 +1,13 @@
-//! Which disk of a bare-metal machine holds the node's state. Pure.
+//! Decides which disk of a bare-metal machine holds the node's state. Has no side effects.
 
 use std::{collections::BTreeSet, path::PathBuf};
 use stead_model::metal::cmdline::History;
 
-/// A whole disk.
+/// A physical disk, as opposed to a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disk {
     pub device: PathBuf,
-    /// Absent for many USB disks.
+    /// Many USB disks have no serial number.
     pub serial: Option<String>,
     /// In bytes.
     pub size: u64,
@@ -19,7 +19,7 @@ impl Disk {
         serial.is_some() && self.serial.as_ref() == serial
     }
 
-    /// Whether it has about this size: a disk sold as 1 TB has 0.91 TiB.
+    /// Returns whether the disk has at least 90% of `size`. The margin exists because a disk sold as 1 TB has 0.91 TiB.
     pub fn is_about(&self, size: u64) -> bool {
         self.size >= size / 10 * 9
     }
@@ -34,7 +34,7 @@ impl std::fmt::Display for Disk {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
     Blank,
-    /// Formatting it as a data disk was interrupted.
+    /// An interrupted format of a data disk.
     Unfinished,
     /// A data filesystem, possibly damaged.
     State(Owner),
@@ -43,19 +43,19 @@ pub enum Content {
     Unreadable,
 }
 
-/// Whose spec a data disk has, from worst to best match.
+/// The node whose spec is stored on a data disk, ordered from worst to best match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Owner {
     OtherNode,
-    /// It has no readable spec. Nodes that boot from a CD store none.
+    /// The disk has no readable spec. Nodes that boot from a CD do not store one.
     Unknown,
     ThisNode,
 }
 
-/// What the node spec, the image and the kernel arguments require. Disks are identified by serial number.
+/// Disk requirements from the node spec, the image and the kernel arguments. Disks are identified by serial number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Requirements {
-    /// The disk that the operator named for the state.
+    /// The data disk that the operator specified.
     pub data: Option<String>,
     /// The preferred minimum size of a new data disk, in bytes.
     pub size: u64,
@@ -69,7 +69,7 @@ pub struct Requirements {
 }
 
 impl Requirements {
-    /// Whether the disk has a purpose other than the node's state.
+    /// Returns whether the disk is reserved for something other than the node's state.
     pub fn reserves(&self, disk: &Disk) -> bool {
         self.pool
             .iter()
@@ -78,7 +78,7 @@ impl Requirements {
             .any(|serial| disk.has_serial(Some(serial)))
     }
 
-    /// The pool's disk and the declared disks that have not appeared.
+    /// Returns the serials of the pool disk and the declared disks that have not appeared yet.
     pub fn absent<'a>(&'a self, disks: &'a [Disk]) -> impl Iterator<Item = &'a String> {
         self.pool
             .iter()
@@ -87,14 +87,13 @@ impl Requirements {
     }
 }
 
-/// How far the detection of devices has come.
+/// Progress of device detection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detection {
     /// Devices appeared recently.
     Active,
-    /// No device appeared for a while; a slow controller may still add some.
+    /// No device has appeared for a while, but a slow controller may still add some.
     Settled,
-    /// The wait is over.
     TimedOut,
 }
 
@@ -102,17 +101,17 @@ pub enum Detection {
 pub enum Choice {
     /// Scan again.
     Wait,
-    /// The disk has the node's state.
+    /// Use this disk, which already holds the node's state.
     Use(Disk),
-    /// The disk becomes the data disk.
+    /// Format this disk as the data disk.
     Format(Disk),
-    /// The machine has no candidate, and runs without a data disk.
+    /// There is no suitable disk, so run without a data disk.
     Diskless,
-    /// Any choice could be wrong.
+    /// No choice is safe.
     Refuse(Refusal),
 }
 
-/// Why no disk is chosen. Every disk is left unchanged.
+/// The reason why no disk was chosen. All disks are left unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error(
@@ -129,7 +128,7 @@ pub enum Refusal {
     Unreadable(Disk),
     #[error("no disk has the serial number {0} from the cluster file, so no blank disk was formatted")]
     Absent(String),
-    #[error("the data disk {0} is reserved or has other contents, and was left unchanged")]
+    #[error("the data disk {0} is reserved or not blank, and was left unchanged")]
     Occupied(Disk),
     #[error(
         "{0} holds the state of another node, and was left unchanged: attach a blank disk, or adopt that state with the kernel \
@@ -138,7 +137,7 @@ pub enum Refusal {
     OtherNode(Disk),
 }
 
-/// Chooses the data disk. Among equal candidates the first one wins.
+/// Chooses the data disk. Ties go to the first candidate.
 pub fn choose(disks: &[Disk], required: &Requirements, detection: Detection) -> Choice {
     let existing = existing(disks, required);
     match (detection, existing) {
@@ -150,7 +149,8 @@ pub fn choose(disks: &[Disk], required: &Requirements, detection: Detection) -> 
     }
 }
 
-/// The disk that already has the node's state. It may be a reserved one: earlier releases chose before they knew the spec.
+/// Finds the disk that already holds the node's state. It may be a reserved disk, because earlier releases chose one
+/// before reading the spec.
 fn existing(disks: &[Disk], required: &Requirements) -> Option<Choice> {
     let rank = |disk: &Disk| {
         let Content::State(owner) = disk.content else { return None };
@@ -167,7 +167,7 @@ fn existing(disks: &[Disk], required: &Requirements) -> Option<Choice> {
     })
 }
 
-/// The choice once it is certain that no present disk has the node's state.
+/// Chooses a new data disk, given that no present disk holds the node's state.
 fn new_disk(disks: &[Disk], required: &Requirements) -> Choice {
     let is_new = required.history == History::New;
     let absent = required.absent(disks).next();
@@ -178,7 +178,7 @@ fn new_disk(disks: &[Disk], required: &Requirements) -> Choice {
     let candidate = match (named, &required.data) {
         (Some(disk), _) if is_free(&disk) && is_empty(&disk) => Some(disk),
         (Some(disk), _) => return Choice::Refuse(Refusal::Occupied(disk.clone())),
-        // For other backends the name of a data disk is only a label, so a new machine may take any disk.
+        // Other backends treat a data disk's name as a mere label, so a new machine may use any disk.
         (None, Some(serial)) if !is_new => return Choice::Refuse(Refusal::Absent(serial.clone())),
         (None, _) => (disks.iter().filter(is_free).filter(is_empty))
             .min_by_key(|disk| (disk.content != Content::Unfinished, !disk.is_about(required.size))),
@@ -196,7 +196,7 @@ fn new_disk(disks: &[Disk], required: &Requirements) -> Choice {
     if is_new || candidate.content == Content::Unfinished {
         return Choice::Format(candidate);
     }
-    // A pool is created after the data disk, so it proves an earlier boot.
+    // The pool is created after the data disk, so its presence proves that the node has booted before.
     let has_pool = named.is_none() && pool.is_some_and(|disk| disk.content == Content::Other);
     if required.history == History::Existing || has_pool {
         return Choice::Refuse(Refusal::Missing(candidate));
@@ -328,7 +328,7 @@ mod tests {
             }
         }
 
-        /// A machine is set up, then boots with its disks in another order, and then without its data disk.
+        /// Provisions a machine, then boots it without its data disk, and with its disks in a different order.
         #[test]
         fn later_boots_keep_the_first_choice(mut disks in any_disks(), required in any_requirements(), turn in 0usize..5) {
             disks.retain(|disk| disk.content != Unfinished);

@@ -1,7 +1,7 @@
-//! Selects the data disk of a bare-metal machine, once the node spec is known and the buses have settled.
+//! Selects the data disk of a bare-metal machine once the node spec is known and device detection has settled.
 //!
-//! [`scan`] observes, [`choice`] decides, and this module waits and publishes the result as `/dev/disk/by-serial/data`. Formatting
-//! and mounting are left to [`crate::disks`].
+//! [`scan`] probes the disks and [`choice`] decides. This module waits for the decision and links the disk as
+//! `/dev/disk/by-serial/data`. Formatting and mounting are left to the `disks` module.
 
 mod choice;
 mod scan;
@@ -34,15 +34,12 @@ use stead_model::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The disk arguments of the running kernel.
-///
-/// # Errors
-/// One is malformed.
+/// Parses the disk arguments on the kernel command line.
 pub fn arguments() -> Result<DiskArguments, CmdlineError> {
     DiskArguments::parse(&fs::read_to_string("/proc/cmdline").unwrap_or_default())
 }
 
-/// The image's disk rules, with those of the spec if it is known.
+/// Returns the image's disk rules, merged with the spec's if it is known.
 pub fn rules(spec: Option<&NodeSpec>) -> Vec<DiskRule> {
     let image = fs::read_to_string(SYSTEM_SPEC_PATH).ok();
     let image: SystemSpec =
@@ -53,7 +50,7 @@ pub fn rules(spec: Option<&NodeSpec>) -> Vec<DiskRule> {
     }
 }
 
-/// The rule that mounts the data disk.
+/// Returns the rule that mounts the data disk.
 pub fn data_rule(rules: &[DiskRule]) -> Option<&DiskRule> {
     let by_serial =
         rules.iter().find(|rule| matches!(&rule.matches, DiskMatch::Serial(serial) if serial == DATA_SERIAL));
@@ -72,7 +69,7 @@ fn requirements(
         RootUpper::Disk(serial) if serial != DATA_SERIAL => Some(serial.clone()),
         _ => None,
     };
-    // A virtual machine can give a disk this serial number.
+    // In a VM, a disk can have `data` as its actual serial number.
     let literal = disks.iter().filter_map(|disk| disk.serial.clone()).find(|serial| serial == DATA_SERIAL);
     let pool = spec.engine.as_ref().and_then(|engine| engine.storage_disk.clone());
     let of_rule = |rule: &DiskRule| match &rule.matches {
@@ -93,7 +90,7 @@ fn requirements(
     }
 }
 
-/// Differences between the declared and the actual disks, for the operator.
+/// Returns warnings about differences between the declared and the actual disks.
 fn warnings(
     disks: &[Disk],
     required: &Requirements,
@@ -109,7 +106,7 @@ fn warnings(
         };
         if let Some(disk) = disk.filter(|disk| !disk.is_about(named.size)) {
             warnings.push(format!(
-                "{disk} has {} MiB, but the cluster file says {} MiB",
+                "{disk} has {} MiB, but the cluster file specifies {} MiB",
                 disk.size >> 20,
                 named.size >> 20
             ));
@@ -117,21 +114,19 @@ fn warnings(
     }
     if let Some(disk) = chosen.filter(|disk| required.reserves(disk)) {
         warnings.push(format!(
-            "{disk} is reserved in the cluster file, but already holds this node's state and keeps it: reserve another disk instead"
+            "{disk} is reserved in the cluster file, but remains the data disk because it already holds \
+             this node's state: reserve another disk instead"
         ));
     }
     if let (Some(disk), Some(named)) = (chosen, &required.data)
         && disk.serial.as_ref() != Some(named)
     {
-        warnings.push(format!("the data disk is {disk}, not {named} as the cluster file says"));
+        warnings.push(format!("the data disk is {disk}, but the cluster file specifies {named}"));
     }
     warnings
 }
 
-/// Selects the disk for a persistent root, in the first stage.
-///
-/// # Errors
-/// No disk can be chosen safely: a fragment.
+/// Selects the disk for a persistent root during the first stage. Fails if no disk can be chosen safely.
 pub fn select_for_root(spec: &NodeSpec) -> Result<Option<PathBuf>, String> {
     let arguments = arguments().map_err(|e| e.to_string())?;
     let (mut scanner, mut loader) = (Scanner::new(), hardware::Loader::new());
@@ -149,7 +144,7 @@ pub fn select_for_root(spec: &NodeSpec) -> Result<Option<PathBuf>, String> {
     }
 }
 
-/// Scans once, after a pause, and loads drivers for new devices from the root.
+/// Waits one poll interval, scans, and loads drivers for any new devices from the root filesystem.
 pub async fn rescan(scanner: &mut Scanner, reaper: &Reaper) {
     tokio::time::sleep(POLL_INTERVAL).await;
     let mut moved = std::mem::replace(scanner, Scanner::new());
@@ -160,8 +155,8 @@ pub async fn rescan(scanner: &mut Scanner, reaper: &Reaper) {
     }
 }
 
-/// Waits for the machine's disks in the second stage, and selects the data disk unless the first stage did. A node with an engine
-/// enters rescue if its state may be on a disk that cannot be used.
+/// Waits for the machine's disks during the second stage and selects the data disk, unless the first stage already did.
+/// A node with an engine enters rescue mode if its state may be on a disk that cannot be used.
 pub async fn select(state: &mut BootState, mut scanner: Scanner, reaper: &Reaper) {
     let (Some(spec), Some(bare), None) = (state.spec.clone(), state.bare.clone(), &state.rescue) else {
         return;
@@ -219,7 +214,7 @@ pub async fn select(state: &mut BootState, mut scanner: Scanner, reaper: &Reaper
     }
 }
 
-/// Links the data disk and the disks that appeared after the first stage, and writes [`RESERVED`].
+/// Links the data disk and any disks that appeared after the first stage, and writes [`RESERVED`].
 fn publish<'a>(data: Option<&Disk>, reserved: impl Iterator<Item = &'a Disk>) -> io::Result<()> {
     let list: String = reserved.map(|disk| format!("{}\n", disk.device.display())).collect();
     files::replace(Path::new(RESERVED), list.as_bytes())?;
@@ -255,7 +250,7 @@ mod tests {
         assert_eq!(choose(&disks, &required, Detection::TimedOut), Choice::Format(disks[3].clone()));
         assert_eq!(
             warnings(&disks, &required, &arguments, Some(&disks[3])),
-            ["/dev/FREE (serial FREE) has 1024 MiB, but the cluster file says 4096 MiB"]
+            ["/dev/FREE (serial FREE) has 1024 MiB, but the cluster file specifies 4096 MiB"]
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Observes the disks of a bare-metal machine while the kernel is still detecting them.
+//! Probes the disks of a bare-metal machine while the kernel is still detecting them.
 
 use super::choice::{Content, Detection, Disk, Owner};
 use crate::{
@@ -19,20 +19,20 @@ use stead_model::{NodeSpec, node::DATA_LABEL, recipe::Filesystem, text::MAX_TEXT
 pub const SYS_BLOCK: &str = "/sys/block";
 /// The node spec's path on the data disk.
 pub const STORED_SPEC: &str = "stead/node.json";
-/// Where a disk is mounted while its spec is read.
+/// Temporary mount point for reading a disk's spec.
 const READING: &str = "/run/stead/kept";
-/// The buses have settled when no device appeared for this long. usb-storage pauses for a second before it scans.
+/// Detection has settled when no device has appeared for this long. usb-storage waits a second before it scans.
 const QUIET: Duration = Duration::from_secs(3);
 /// Smallest usable disk, in bytes. It excludes empty card readers and the boot partitions of an eMMC, which are mostly blank.
 const MIN_SIZE: u64 = 256 << 20;
 
-/// A disk, with the spec on it. The spec contains keys.
+/// A disk and the spec stored on it. Not `Debug`, because the spec contains keys.
 struct Probed {
     disk: Disk,
     spec: Option<String>,
 }
 
-/// The disks seen so far. Each is probed once.
+/// Tracks the disks seen so far, probing each only once.
 pub struct Scanner {
     started: Instant,
     changed: Instant,
@@ -62,7 +62,7 @@ impl Scanner {
         }
     }
 
-    /// Updates the list of disks. Returns whether a device appeared that may need a driver. Blocks.
+    /// Updates the list of disks, blocking on I/O. Returns whether a device appeared that may need a driver.
     pub fn scan(&mut self) -> bool {
         let before: Vec<PathBuf> = self.probed.iter().map(|known| known.disk.device.clone()).collect();
         let mut known = std::mem::take(&mut self.probed);
@@ -90,22 +90,22 @@ impl Scanner {
         has_new_devices
     }
 
-    /// The progress of a wait that began with this scanner.
+    /// Returns the progress of detection, measured from the scanner's creation.
     pub fn detection(&self, wait: Duration) -> Detection {
         detection(self.started.elapsed(), self.changed.elapsed(), wait)
     }
 
-    /// Whether any disk has a data filesystem.
+    /// Returns whether any disk has a data filesystem.
     pub fn has_state(&self) -> bool {
         self.probed.iter().any(|known| matches!(known.disk.content, Content::State(_)))
     }
 
-    /// The specs that are stored on disks.
+    /// Returns the specs stored on the disks.
     pub fn specs(&self) -> impl Iterator<Item = &String> {
         self.probed.iter().filter_map(|known| known.spec.as_ref())
     }
 
-    /// The disks in the order of their names, with their owners relative to `node`.
+    /// Returns the disks sorted by name, with each owner determined relative to `node`.
     pub fn disks(&self, node: &NodeSpec) -> Vec<Disk> {
         let resolve = |Probed { disk, spec }: &Probed| match spec {
             Some(stored) => Disk { content: Content::State(owner(stored, node)), ..disk.clone() },
@@ -115,7 +115,7 @@ impl Scanner {
     }
 }
 
-/// The wait is extended, to twice its length at most, while devices keep appearing.
+/// Classifies progress. While devices keep appearing, the wait is extended to at most twice its length.
 fn detection(elapsed: Duration, quiet: Duration, wait: Duration) -> Detection {
     match quiet >= QUIET {
         _ if elapsed >= wait * 2 => Detection::TimedOut,
@@ -126,7 +126,7 @@ fn detection(elapsed: Duration, quiet: Duration, wait: Duration) -> Detection {
 }
 
 fn owner(stored: &str, node: &NodeSpec) -> Owner {
-    /// The part of a spec that every version has.
+    /// The fields that every version of the spec has.
     #[derive(Deserialize)]
     struct Identity {
         cluster: String,
@@ -139,7 +139,7 @@ fn owner(stored: &str, node: &NodeSpec) -> Owner {
     }
 }
 
-/// From sysfs, which also has the size of a disk that cannot be opened.
+/// Reads the size from sysfs, which works even if the disk cannot be opened.
 fn size_of(device: &Path) -> Option<u64> {
     let sectors = fs::read_to_string(Path::new(SYS_BLOCK).join(device.file_name()?).join("size")).ok()?;
     sectors.trim().parse::<u64>().ok()?.checked_mul(512)

@@ -1,6 +1,6 @@
-//! Filesystems that grow with their disks: a machine's host may make a disk larger while it runs.
+//! Grows mounted filesystems when the host enlarges their disks at run time.
 //!
-//! Owns no disk: whatever is mounted from a whole one is looked at, an engine's pool, too.
+//! This applies to every filesystem mounted from an unpartitioned disk, including an engine's storage pool.
 
 use crate::{blocking::blocking, command::run, handle::Handle, mounts};
 use std::{
@@ -14,16 +14,16 @@ use std::{
 use stead_model::{Bytes, agent::EventKind};
 use stead_os::{Program, mountinfo::Mount};
 
-/// Pause between two looks. Whoever makes a disk larger waits for minutes elsewhere.
+/// Resizing a disk is not latency-sensitive, so polling is infrequent.
 const LOOK: Duration = Duration::from_secs(10);
-/// Less than this stays free: filesystems are made a little shorter than their disk.
+/// Unused space below this size is ignored, because filesystems are created slightly smaller than their disk.
 const SLACK: u64 = 16 << 20;
-/// Growing writes little, but a busy disk may take its time.
+/// A resize writes little, but can be slow on a busy disk.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// Bytes of a superblock up to the last field that is read here.
+/// Number of superblock bytes needed to reach the last field read here.
 const SUPERBLOCK_BYTES: usize = 0x160;
 
-/// A mounted filesystem on a disk that is larger than it.
+/// A mounted filesystem that is smaller than its disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Short {
     mount: Mount,
@@ -31,9 +31,9 @@ struct Short {
     size: u64,
 }
 
-/// Has them grow. Never ends. A node `in_namespace` sees disks of its host, too, and leaves those alone.
+/// Polls forever and grows filesystems. A namespace node also sees the host's disks, and skips them.
 pub async fn follow(handle: Handle, in_namespace: bool) {
-    // A disk is looked at again when it has another size.
+    // A disk is only checked again after its size changes.
     let mut seen = BTreeMap::new();
     loop {
         let looked = blocking(move || {
@@ -50,28 +50,28 @@ pub async fn follow(handle: Handle, in_namespace: bool) {
         seen = still;
         for Short { mount, disk, size } in short {
             let Some(program) = program(&mount, &disk) else { continue };
-            let what = format!("{} grows to {} with its disk", mount.at.display(), Bytes(size));
+            let what = format!("growing {} to {} to fill its disk", mount.at.display(), Bytes(size));
             match run(&program, PATIENCE, handle.reaper()).await {
                 Ok(()) => handle.note(EventKind::Disk, what),
-                Err(e) => handle.warn(format!("{what}, but cannot: {}", crate::chain(&e))),
+                Err(e) => handle.warn(format!("{what} failed: {}", crate::chain(&e))),
             }
         }
         tokio::time::sleep(LOOK).await;
     }
 }
 
-/// The disks that the node was given.
+/// Returns the disks attached to this node.
 fn given() -> Vec<PathBuf> {
     let links = fs::read_dir("/dev/disk/by-serial").into_iter().flatten().flatten();
     links.filter_map(|link| fs::canonicalize(link.path()).ok()).collect()
 }
 
-/// Those on disks that have another size than in `seen`, which gets the present ones.
+/// Returns the growable filesystems on disks whose size differs from the one in `seen`, and updates `seen`.
 fn short(mounts: &[Mount], sys_block: &Path, seen: &mut BTreeMap<PathBuf, u64>) -> Vec<Short> {
     let mut found = Vec::new();
     for mount in mounts.iter().filter(|mount| !mount.is_read_only() && mount.source.starts_with("/dev")) {
         let Ok(disk) = fs::canonicalize(&mount.source) else { continue };
-        // A partition has no folder of its own there, and ends where its table says.
+        // Partitions have no entry in /sys/block. They are skipped, because the partition table fixes their size.
         let Some(size) = disk.file_name().and_then(|name| size_of(&sys_block.join(name))) else { continue };
         if seen.insert(disk.clone(), size) == Some(size) {
             continue;
@@ -84,12 +84,12 @@ fn short(mounts: &[Mount], sys_block: &Path, seen: &mut BTreeMap<PathBuf, u64>) 
     found
 }
 
-/// Bytes of a disk. The kernel counts in sectors of 512 bytes, whatever the disk's are.
+/// Returns a disk's size in bytes. sysfs always counts 512-byte sectors.
 fn size_of(disk: &Path) -> Option<u64> {
     Some(fs::read_to_string(disk.join("size")).ok()?.trim().parse::<u64>().ok()? * 512)
 }
 
-/// Bytes that a filesystem takes of its disk, from its superblock (the kernel's ext4.h, xfs_format.h and btrfs_tree.h).
+/// Reads a filesystem's size in bytes from its superblock (the kernel's ext4.h, xfs_format.h and btrfs_tree.h).
 fn filled(disk: &impl FileExt, filesystem: &str) -> io::Result<Option<u64>> {
     let at = match filesystem {
         "ext4" => 1024,
@@ -112,7 +112,7 @@ fn filled(disk: &impl FileExt, filesystem: &str) -> io::Result<Option<u64>> {
     })
 }
 
-/// What makes a mounted filesystem as large as its disk.
+/// Returns the command that grows a mounted filesystem to fill its disk.
 fn program(mount: &Mount, disk: &Path) -> Option<Program> {
     let program = |name: &str, package| Program::new(name).package(package).timeout(PATIENCE);
     Some(match mount.filesystem.as_str() {

@@ -1,7 +1,7 @@
-//! Data disks: finds the device of a rule, formats it only if it is blank, mounts it.
+//! Finds the device for each disk rule, formats it only if it is blank, and mounts it.
 //!
-//! Owns all changes to block devices. The first stage prepares the root's own disk by [`prepare_root_disk`], the second
-//! one everything else by [`set_up`].
+//! The first boot stage prepares the root's data disk with [`prepare_root_disk`]. The second stage handles all other
+//! disks with [`set_up`].
 
 pub mod growth;
 pub mod probe;
@@ -25,82 +25,61 @@ use stead_model::{
 };
 use stead_os::{CommandError, Program};
 
-/// Directory of the links from serials to device nodes.
+/// Directory of symlinks from serial numbers to device nodes.
 pub const BY_SERIAL: &str = "/dev/disk/by-serial";
-/// Lists the devices that no rule may take as "the first blank disk", one on each line.
+/// File listing the devices, one per line, that no rule may use as "the first blank disk".
 pub const RESERVED: &str = "/run/stead/reserved-disks";
 
-/// Time limit for formatting: mkfs of a large disk with lazy initialisation takes seconds.
+/// Timeout for mkfs. With lazy initialisation, even a large disk takes only seconds.
 const FORMAT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A disk cannot be used. It is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// Reading failed.
     #[error("cannot read {device}")]
     Read {
-        /// Device.
         device: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It is neither blank nor what the rule asks for.
+    /// The device is neither blank nor the filesystem that the rule expects.
     #[error("{device} contains {content}, not {wanted}; left unchanged")]
     Occupied {
-        /// Device.
         device: PathBuf,
-        /// Its content.
         content: String,
-        /// What was asked for.
         wanted: String,
     },
-    /// It has the filesystem, which cannot be mounted.
     #[error("{device} contains {content}, which cannot be mounted on {target}; left unchanged")]
     Mount {
-        /// Device.
         device: PathBuf,
-        /// Its content.
         content: String,
-        /// Where.
         target: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The mark of a format in progress.
+    /// The format-in-progress marker could not be written or removed.
     #[error("cannot mark {device} as being formatted")]
     Mark {
-        /// Device.
         device: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A blank device could not be formatted.
     #[error("cannot format {device}")]
     Format {
-        /// Device.
         device: PathBuf,
-        /// Why.
         #[source]
         source: CommandError,
     },
-    /// A directory or bind mount.
-    #[error("cannot bind {path}")]
+    /// A mount point could not be created or bind-mounted.
+    #[error("cannot bind-mount {path}")]
     Bind {
-        /// Where.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
 }
 
-/// The content of a device. Only reads.
-///
-/// # Errors
-/// It cannot be opened or read.
+/// Identifies the content of a device without modifying it.
 pub fn look(device: &Path) -> Result<Content, DiskError> {
     let read = |source| DiskError::Read { device: device.to_owned(), source };
     let mut file = File::open(device).map_err(read)?;
@@ -108,18 +87,19 @@ pub fn look(device: &Path) -> Result<Content, DiskError> {
     probe::probe(&mut file, size).map_err(read)
 }
 
-/// What to do with a device, by its content.
+/// What to do with a device, given its content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// It is blank: format it.
+    /// The device is blank.
     Format,
-    /// It has what the rule asks for.
+    /// The device already has the expected filesystem.
     Use,
-    /// It has other content.
+    /// The device has other content and must not be touched.
     Refuse,
 }
 
-/// Decides. Only a device that is blank, or was blank when a format of ours began, is ever formatted.
+/// Decides what to do with a device. It is only formatted if it is blank, or was blank when Stead started an
+/// interrupted format.
 pub fn decide(content: &Content, filesystem: Filesystem, label: &str) -> Decision {
     match content {
         Content::Blank => Decision::Format,
@@ -133,16 +113,16 @@ pub fn decide(content: &Content, filesystem: Filesystem, label: &str) -> Decisio
     }
 }
 
-/// The tool that makes a filesystem on a device of `size` bytes, without the space of the mark at its end. No tool is told to
-/// overwrite, since the tools also look for signatures.
+/// Builds the mkfs command for a device of `size` bytes, leaving space for the marker at its end. No force flag is
+/// passed, so that mkfs's own signature check acts as a second safeguard.
 pub fn format_command(filesystem: Filesystem, label: &str, device: &Path, size: u64) -> Program {
     let device = device.to_string_lossy().into_owned();
-    // Whole KiB, which every tool accepts.
+    // Round down to KiB, which every mkfs accepts.
     let kib = size.saturating_sub(MARK_BYTES) / 1024;
     let bytes = format!("{}", kib * 1024);
     let mkfs = |name: &str, package| Program::new(name).package(package).timeout(FORMAT_TIMEOUT).arg("-q");
     let program = match filesystem {
-        // A blank disk needs no discard, and its inode tables can be zeroed in use.
+        // A blank disk needs no discard, and its inode tables can be zeroed lazily.
         Filesystem::Ext4 => {
             let options = ["-E", "nodiscard,lazy_itable_init=1,lazy_journal_init=1", "-L", label];
             return mkfs("mkfs.ext4", "e2fsprogs").args(options).args([device, format!("{kib}k")]);
@@ -153,7 +133,7 @@ pub fn format_command(filesystem: Filesystem, label: &str, device: &Path, size: 
     program.args(["-L", label]).arg(device)
 }
 
-/// Writes the mark of a format in progress on a device, or removes it if there is no label.
+/// Writes the format-in-progress marker, or removes it if `label` is `None`.
 fn set_mark(device: &Path, label: Option<&str>) -> Result<(), DiskError> {
     let failed = |source| DiskError::Mark { device: device.to_owned(), source };
     let mut file = File::options().read(true).write(true).open(device).map_err(failed)?;
@@ -163,7 +143,7 @@ fn set_mark(device: &Path, label: Option<&str>) -> Result<(), DiskError> {
     file.write_all(&mark).and_then(|()| file.sync_all()).map_err(failed)
 }
 
-/// Marks a device, then removes the remains of an earlier attempt.
+/// Writes the marker, then clears the remains of any earlier attempt.
 fn begin_format(device: &Path, content: &Content, label: &str) -> Result<(), DiskError> {
     set_mark(device, Some(label))?;
     if matches!(content, Content::Unfinished { .. }) {
@@ -172,7 +152,7 @@ fn begin_format(device: &Path, content: &Content, label: &str) -> Result<(), Dis
     Ok(())
 }
 
-/// Removes the remains of an interrupted format of ours, so that tools that refuse to overwrite see a blank device.
+/// Wipes the signatures of an interrupted format, so that mkfs sees a blank device.
 fn clear_unfinished(device: &Path) -> Result<(), DiskError> {
     let failed = |source| DiskError::Mark { device: device.to_owned(), source };
     let size = size_of(device)?;
@@ -214,11 +194,8 @@ fn occupied(device: &Path, content: &Content, filesystem: Filesystem, label: &st
     }
 }
 
-/// Formats the root's data disk if it is blank, with the `mkfs.ext4` of the root at `tools`, and mounts it on `target`.
-/// For the first stage: it waits, since no reaper runs yet.
-///
-/// # Errors
-/// The disk cannot be used; it is left unchanged.
+/// Mounts the root's data disk on `target`, first formatting it if it is blank with the `mkfs.ext4` under `tools`. This
+/// runs in the first stage, before the reaper exists, so it waits for mkfs directly.
 pub fn prepare_root_disk(
     device: &Path,
     target: &Path,
@@ -229,7 +206,7 @@ pub fn prepare_root_disk(
     if let Content::Blank | Content::Filesystem { .. } = content
         && !kernel_knows(name(Filesystem::Ext4))
     {
-        // The kernel would load modules with the initrd's modprobe, which does not exist.
+        // Load the module explicitly. The kernel would call the initrd's modprobe, which does not exist.
         let _ = Program::new("modprobe").args(["-q", name(Filesystem::Ext4)]).root(tools).run();
     }
     match decide(&content, Filesystem::Ext4, DATA_LABEL) {
@@ -248,13 +225,13 @@ pub fn prepare_root_disk(
     mount_device(device, target, Filesystem::Ext4, &content)
 }
 
-/// Whether the filesystem is built in or loaded.
+/// Returns whether the filesystem's driver is built in or loaded.
 fn kernel_knows(filesystem: &str) -> bool {
     fs::read_to_string("/proc/filesystems")
         .is_ok_and(|text| text.lines().any(|l| l.split_whitespace().last() == Some(filesystem)))
 }
 
-/// Devices that a rule without a serial may use: whole disks, by name, without the machine's own.
+/// Returns the disks that a rule without a serial may use, sorted by name. The layer and spec drives are excluded.
 pub fn candidates(sys_block: &Path, serials: &[(String, PathBuf)]) -> Vec<PathBuf> {
     let taken: BTreeSet<&Path> =
         serials.iter().filter(|(s, _)| is_machine_drive(s)).map(|(_, d)| d.as_path()).collect();
@@ -270,7 +247,7 @@ pub fn candidates(sys_block: &Path, serials: &[(String, PathBuf)]) -> Vec<PathBu
     devices.filter(|d| !taken.contains(d.as_path()) && d.exists()).collect()
 }
 
-/// Whether a serial names a layer or the spec.
+/// Returns whether a serial belongs to a layer drive or the spec drive.
 pub fn is_machine_drive(serial: &str) -> bool {
     serial == "spec"
         || serial
@@ -278,8 +255,8 @@ pub fn is_machine_drive(serial: &str) -> bool {
             .is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// Drives and their serials: those that the kernel's command line gives them, or from sysfs (`/sys/block/*/serial` for virtio,
-/// `device/serial` for NVMe, a page behind a head of four bytes for SCSI and SATA).
+/// Returns the drives with their serials. They come from the kernel command line if it lists them, and otherwise from
+/// sysfs: `serial` for virtio, `device/serial` for NVMe, and VPD page 0x80 after its 4-byte header for SCSI and SATA.
 pub fn serials(sys_block: &Path) -> Vec<(String, PathBuf)> {
     let command_line = fs::read_to_string("/proc/cmdline").unwrap_or_default();
     if let Some(names) = VmBoot::drives(&command_line) {
@@ -302,8 +279,7 @@ pub fn serials(sys_block: &Path) -> Vec<(String, PathBuf)> {
     found
 }
 
-/// Gives virtio drives these names, in the order in which they were attached. None has one before all are there: the kernel
-/// may still be finding them.
+/// Assigns `names` to the virtio drives in attachment order. Returns nothing until the kernel has detected all of them.
 fn in_order(sys_block: &Path, names: &[&str]) -> Vec<(String, PathBuf)> {
     let number = |entry: &fs::DirEntry| -> Option<u32> {
         let device = fs::read_link(entry.path().join("device")).ok()?;
@@ -322,7 +298,7 @@ fn in_order(sys_block: &Path, names: &[&str]) -> Vec<(String, PathBuf)> {
     named
 }
 
-/// Sets up every rule's disk and reports the results to the node's handle.
+/// Sets up the disk of every rule and records the results in the node's status.
 pub async fn set_up(rules: &[DiskRule], handle: &Handle, in_namespace: bool) -> Vec<DiskStatus> {
     let mut outcomes = Vec::new();
     let mut used = BTreeSet::new();
@@ -381,7 +357,7 @@ fn find(rule: &DiskRule, used: &BTreeSet<PathBuf>, in_namespace: bool) -> Option
                 links.iter().filter_map(|l| fs::canonicalize(l).ok()).collect()
             } else {
                 let mut disks = candidates(Path::new("/sys/block"), &serials(Path::new("/sys/block")));
-                // On a bare machine that may be a partition of the disk with the image.
+                // On bare metal the data disk may be a partition of the boot disk.
                 let own = by_serial(DATA_SERIAL).filter(|own| !disks.contains(own));
                 disks.extend(own);
                 disks
@@ -425,7 +401,7 @@ async fn set_up_one(
     Ok((outcome, blocking(move || mount_rule(&of, &path, content)).await?))
 }
 
-/// Looks at a device and decides; begins the format of a blank one and then returns its size. Blocks.
+/// Probes a device and, if it is blank, marks it for formatting and also returns its size. Blocks on I/O.
 fn begin(rule: &DiskRule, device: &Path) -> Result<(Content, Option<u64>), DiskError> {
     let content = look(device)?;
     match decide(&content, rule.filesystem, &rule.label) {
@@ -438,14 +414,14 @@ fn begin(rule: &DiskRule, device: &Path) -> Result<(Content, Option<u64>), DiskE
     }
 }
 
-/// Mounts the filesystem and its binds, as far as the rule asks for them; returns details for people. `content` is the
-/// device's content, if it is known since the format. Blocks, for long if the kernel replays a journal.
+/// Mounts the filesystem and the rule's bind mounts, and returns a description for the status. The device is probed
+/// again if `content` is `None`. Can block for a long time while the kernel replays a journal.
 fn mount_rule(rule: &DiskRule, device: &Path, content: Option<Content>) -> Result<String, DiskError> {
     let content = content.map_or_else(|| look(device), Ok)?;
     mount_as(rule, &content.to_string(), |target| mount_device(device, target, rule.filesystem, &content))
 }
 
-/// As [`mount_rule`], for a disk that is a folder. An empty one is as good as newly formatted.
+/// Like [`mount_rule`], for a disk that is a host directory. An empty directory counts as newly formatted.
 fn mount_volume(rule: &DiskRule, volume: &Path) -> Result<(DiskOutcome, String), DiskError> {
     let mut entries =
         fs::read_dir(volume).map_err(|source| DiskError::Read { device: volume.to_owned(), source })?;
@@ -458,7 +434,7 @@ fn binding<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> DiskError {
     move |source| DiskError::Bind { path: path.to_owned(), source: source.into() }
 }
 
-/// Has `what` mounted where the rule says, and makes the rule's binds.
+/// Calls `mount` on the rule's mount point and creates its bind mounts. `what` describes the source for the status.
 fn mount_as(
     rule: &DiskRule,
     what: &str,
@@ -482,7 +458,7 @@ async fn format(device: &Path, size: u64, rule: &DiskRule, reaper: &Reaper) -> R
     formatted.map_err(|source| DiskError::Format { device: device.to_owned(), source })
 }
 
-/// Whether a rule that takes the first blank disk must skip this device. Always false on machines that are not bare metal.
+/// Returns whether a "first blank disk" rule must skip this device. Only bare-metal machines reserve disks.
 fn is_reserved(device: &Path) -> bool {
     fs::read_to_string(RESERVED).is_ok_and(|list| list.lines().any(|line| Path::new(line) == device))
 }
@@ -533,7 +509,7 @@ mod tests {
             let line = program.line();
             assert!(!program.argv().iter().any(|a| a == "-f" || a == "-F" || a == "--force"), "{line}");
             assert!(line.contains("-L l /dev/vdb"), "{line}");
-            assert!(line.contains("10236k") || line.contains("10481664"), "4 KiB are left: {line}");
+            assert!(line.contains("10236k") || line.contains("10481664"), "4 KiB must remain for the marker: {line}");
         }
     }
 

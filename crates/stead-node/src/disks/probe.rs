@@ -1,7 +1,7 @@
-//! The content of a block device.
+//! Identifies the content of a block device.
 //!
-//! The rule that keeps data safe: [`Content::Blank`] means that every place where blkid knows a signature is zero.
-//! Anything else is content, whether it has a name here or not.
+//! To keep data safe, a device only counts as [`Content::Blank`] if every area in which blkid looks for signatures is
+//! zero. Anything else counts as content, even if it is not recognised.
 
 use std::{
     fmt,
@@ -9,26 +9,24 @@ use std::{
 };
 use stead_model::recipe::Filesystem;
 
-/// Content of a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
-    /// Nothing at all.
+    /// All signature areas are zero.
     Blank,
-    /// A filesystem that a rule may ask for.
+    /// A filesystem type that disk rules support.
     Filesystem {
-        /// Which.
         kind: Filesystem,
-        /// Its label, maybe empty.
+        /// May be empty.
         label: String,
-        /// Whether its superblock records errors.
+        /// Whether the superblock records errors.
         damaged: bool,
     },
-    /// It was blank, and a format of ours was interrupted.
+    /// The device was blank, and Stead was interrupted while formatting it.
     Unfinished {
-        /// The label of that format.
+        /// The label that the filesystem was to get.
         label: String,
     },
-    /// Something else, by name when it has one.
+    /// Anything else, with a description for messages.
     Other(&'static str),
 }
 
@@ -40,13 +38,13 @@ impl fmt::Display for Content {
                 let damaged = if *damaged { " with recorded errors" } else { "" };
                 write!(f, "{}{damaged} labelled {label:?}", name(*kind))
             }
-            Self::Unfinished { label } => write!(f, "an unfinished format for label {label:?}"),
+            Self::Unfinished { label } => write!(f, "an interrupted format with label {label:?}"),
             Self::Other(what) => f.write_str(what),
         }
     }
 }
 
-/// The kernel's name of a filesystem.
+/// Returns the kernel's name for a filesystem type.
 pub fn name(kind: Filesystem) -> &'static str {
     match kind {
         Filesystem::Ext4 => "ext4",
@@ -55,25 +53,24 @@ pub fn name(kind: Filesystem) -> &'static str {
     }
 }
 
-/// Length of the beginning that must be zero: it has every signature that is not in the tail. The farthest known are
-/// btrfs' first superblock at 64 KiB and ZFS' labels up to 512 KiB; 4 MiB also covers partitions aligned to 1 MiB whose
-/// table was wiped.
+/// Number of bytes at the start that must be zero. Known signatures reach to 512 KiB (ZFS labels); 4 MiB also covers 1
+/// MiB-aligned partitions whose table was wiped.
 const HEAD: u64 = 4 << 20;
-/// Length of the beginning that is searched for named signatures; the last one is btrfs' label.
+/// Number of bytes at the start that are searched for known signatures. The last field needed is the btrfs label.
 const IDENTIFIED: u64 = 128 << 10;
-/// Length of the end that must be zero: backup GPT (last sector), md 0.90 and 1.0 (last 128 KiB), ZFS (last 512 KiB).
+/// Number of bytes at the end that must be zero: backup GPT (last sector), md 0.90 and 1.0 (last 128 KiB), ZFS (last
+/// 512 KiB).
 const TAIL: u64 = 1 << 20;
-/// Offset of btrfs' second superblock, which survives a wiped beginning.
+/// Offset of the second btrfs superblock, which survives wiping the start of the device.
 const BTRFS_MIRROR: u64 = 64 << 20;
-/// Length of the area checked there.
 const BTRFS_MIRROR_LENGTH: u64 = 64 << 10;
 
-/// Length of the mark of a format in progress, at the very end of the device. Filesystems are made shorter by this.
+/// Size of the format-in-progress marker at the very end of the device. Filesystems are created this much smaller.
 pub const MARK_BYTES: u64 = 4096;
-/// Beginning of the mark; the label follows.
+/// Prefix of the marker, which is followed by the label.
 const MARK: &[u8] = b"stead-node: formatting a blank device; label ";
 
-/// The mark of a format that gives `label`.
+/// Builds the format-in-progress marker for `label`.
 pub fn mark(label: &str) -> Vec<u8> {
     let mut mark = MARK.to_vec();
     mark.extend_from_slice(label.as_bytes());
@@ -81,7 +78,7 @@ pub fn mark(label: &str) -> Vec<u8> {
     mark
 }
 
-/// The label in a mark, if the bytes are exactly a mark.
+/// Returns the label if `bytes` is exactly a marker.
 fn marked(bytes: &[u8]) -> Option<String> {
     let label = bytes.strip_prefix(MARK)?;
     let end = label.iter().position(|b| *b == 0)?;
@@ -89,7 +86,7 @@ fn marked(bytes: &[u8]) -> Option<String> {
     is_zero(&label[end..]).then(|| text.to_owned())
 }
 
-/// Areas of signatures on a device of `size` bytes, without the mark's: start and length.
+/// Returns the offset and length of each signature area on a device of `size` bytes, excluding the marker.
 pub fn signature_areas(size: u64) -> Vec<(u64, u64)> {
     let end = size.saturating_sub(MARK_BYTES);
     let areas = [(0, HEAD), (BTRFS_MIRROR, BTRFS_MIRROR_LENGTH), (size.saturating_sub(TAIL), TAIL)];
@@ -100,15 +97,12 @@ pub fn signature_areas(size: u64) -> Vec<(u64, u64)> {
         .collect()
 }
 
-/// Looks at a device of `size` bytes. Only reads.
-///
-/// # Errors
-/// It cannot be read.
+/// Identifies the content of a device of `size` bytes without modifying it.
 pub fn probe(device: &mut (impl Read + Seek), size: u64) -> io::Result<Content> {
     let head = read_at(device, 0, IDENTIFIED.min(size))?;
     let mark_start = size.saturating_sub(MARK_BYTES);
     if let Some(label) = marked(&read_at(device, mark_start, size - mark_start)?) {
-        // An interrupted mkfs leaves our label or none. Anything else came later.
+        // An interrupted mkfs leaves the marker's label or none. Anything else was written later.
         match identify(&head) {
             Some(Content::Filesystem { label: found, .. }) if found == label || found.is_empty() => {}
             None => {}
@@ -139,7 +133,7 @@ fn read_at(device: &mut (impl Read + Seek), offset: u64, length: u64) -> io::Res
     Ok(buffer)
 }
 
-/// Reads piece by piece, because PID 1 never returns memory to the kernel.
+/// Checks a range in small chunks, because PID 1 never returns memory to the kernel.
 fn is_zero_at(device: &mut (impl Read + Seek), offset: u64, length: u64) -> io::Result<bool> {
     device.seek(SeekFrom::Start(offset))?;
     let mut rest = device.take(length);
@@ -161,7 +155,7 @@ fn is_zero(bytes: &[u8]) -> bool {
     bytes.iter().all(|b| *b == 0)
 }
 
-/// Named signatures in the beginning of a device.
+/// Matches known signatures at the start of a device.
 fn identify(head: &[u8]) -> Option<Content> {
     let at = |offset: usize, magic: &[u8]| head.get(offset..offset + magic.len()) == Some(magic);
     let label = |offset: usize, length: usize| {
@@ -183,9 +177,9 @@ fn identify(head: &[u8]) -> Option<Content> {
         return Some(Content::Filesystem { kind: Filesystem::Btrfs, label, damaged: false });
     }
     let named: [(usize, &[u8], &str); 14] = [
-        (0, b"hsqs", "a squashfs"),
+        (0, b"hsqs", "a squashfs filesystem"),
         (0, b"LUKS\xba\xbe", "an encrypted (LUKS) volume"),
-        (0, b"BCHF", "a bcachefs"),
+        (0, b"BCHF", "a bcachefs filesystem"),
         (512, b"LABELONE", "an LVM volume"),
         (0, b"LABELONE", "an LVM volume"),
         (1024, b"LABELONE", "an LVM volume"),
@@ -195,7 +189,7 @@ fn identify(head: &[u8]) -> Option<Content> {
         (4096, &[0xfc, 0x4e, 0x2b, 0xa9], "a RAID (md) member"),
         (0, &[0xfc, 0x4e, 0x2b, 0xa9], "a RAID (md) member"),
         (0x8001, b"CD001", "an ISO 9660 image"),
-        (3, b"NTFS    ", "an NTFS"),
+        (3, b"NTFS    ", "an NTFS filesystem"),
         (510, &[0x55, 0xaa], "a partition table or boot sector"),
     ];
     named.iter().find(|(offset, magic, _)| at(*offset, magic)).map(|(_, _, what)| Content::Other(what))
@@ -244,18 +238,18 @@ mod tests {
         let unfinished = Content::Unfinished { label: "mine".into() };
         assert_eq!(of(disk.clone()), unfinished);
         disk[2_000_000] = 1;
-        assert_eq!(of(disk.clone()), unfinished, "mkfs has begun");
+        assert_eq!(of(disk.clone()), unfinished, "mkfs has started");
         disk[4086..4096].copy_from_slice(b"SWAPSPACE2");
-        assert_eq!(of(disk.clone()), Content::Other("swap"), "somebody used it since");
+        assert_eq!(of(disk.clone()), Content::Other("swap"), "the disk was reused afterwards");
         let last = disk.len() - 1;
         disk[4086..4096].fill(0);
         disk[last] = 1;
-        assert!(matches!(of(disk), Content::Other(_)), "a mark with other bytes is not a mark");
+        assert!(matches!(of(disk), Content::Other(_)), "a marker with extra bytes is invalid");
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
-        /// One byte anywhere in head or tail is enough for a device to be left unchanged.
+        /// A single non-zero byte in the head or tail prevents formatting.
         #[test]
         fn one_byte_saves_a_disk(size in 1usize..(9 << 20), at: prop::sample::Index, byte in 1u8..) {
             let mut disk = vec![0u8; size];

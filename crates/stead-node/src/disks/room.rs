@@ -1,27 +1,25 @@
-//! Filesystems that fill up or that the kernel no longer writes, while the node runs: an engine says little about either.
+//! Warns when a filesystem fills up or the kernel remounts it read-only, since engines report both poorly.
 //!
-//! Owns no disk: whatever is mounted from a whole one is looked at, an engine's pool, too.
+//! This covers every filesystem mounted from a block device, including an engine's storage pool.
 
 use crate::{blocking::blocking, handle::Handle, mounts};
 use std::{collections::BTreeMap, path::Path, time::Duration};
 use stead_model::agent::EventKind;
 use stead_os::mountinfo::Mount;
 
-/// Pause between two looks.
 const LOOK: Duration = Duration::from_secs(10);
-/// It is full when less than one part in so many is free,
+/// A filesystem counts as full when less than 1/50 of it is free.
 const FULL: u64 = 50;
-/// and has room again when more than one in so many is.
+/// A full filesystem has recovered when at least 1/20 of it is free.
 const ROOM: u64 = 20;
 
-/// What is wrong with a filesystem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Trouble {
     Full,
     Unwritable,
 }
 
-/// Warns for as long as there is trouble. Never ends.
+/// Polls forever, keeping a warning in the node's status for as long as each problem lasts.
 pub async fn watch(handle: Handle) {
     let mut known = BTreeMap::new();
     loop {
@@ -35,7 +33,7 @@ pub async fn watch(handle: Handle) {
         for (at, trouble) in &known {
             if now.get(at) != Some(trouble) {
                 handle.take_back(&warning(at, *trouble));
-                handle.note(EventKind::Disk, format!("{at} is well again"));
+                handle.note(EventKind::Disk, format!("filesystem {at} is healthy again"));
             }
         }
         known = now;
@@ -43,7 +41,7 @@ pub async fn watch(handle: Handle) {
     }
 }
 
-/// By mount point. `free` gives a filesystem's free and all bytes.
+/// Returns the problems by mount point. `free` returns a filesystem's free and total bytes.
 fn troubles(
     mounts: &[Mount],
     known: &BTreeMap<String, Trouble>,
@@ -51,7 +49,7 @@ fn troubles(
 ) -> BTreeMap<String, Trouble> {
     let mut seen = Vec::new();
     let mut found = BTreeMap::new();
-    // Files and folders of the host's are mounted in containers: its own matter.
+    // Skip bind mounts. In a container they are the host's files and directories.
     for mount in mounts.iter().filter(|m| m.source.starts_with("/dev") && m.root == Path::new("/")) {
         let has = |options: &[String], word: &str| options.iter().any(|option| option == word);
         if has(&mount.options, "ro") || seen.contains(&&mount.device) {
@@ -59,7 +57,7 @@ fn troubles(
         }
         seen.push(&mount.device);
         let at = mount.at.display().to_string();
-        // Nobody asked for that: it was mounted to be written.
+        // The mount is read-write but the superblock is read-only, so the kernel has remounted it.
         if has(&mount.super_options, "ro") {
             found.insert(at, Trouble::Unwritable);
             continue;
@@ -80,9 +78,10 @@ fn free(at: &Path) -> Option<(u64, u64)> {
 
 fn warning(at: &str, trouble: Trouble) -> String {
     match trouble {
-        Trouble::Full => format!("{at} is full: delete something there, or make its disk larger"),
+        Trouble::Full => format!("filesystem {at} is full: delete files or enlarge its disk"),
         Trouble::Unwritable => format!(
-            "{at} cannot be written any more: the kernel met an error, which `dmesg` tells, or there was no room left. Once there is, a restart of this node helps"
+            "filesystem {at} became read-only after a kernel error or because it ran out of space: check \
+             `dmesg`, free up space, then restart this node"
         ),
     }
 }
@@ -106,7 +105,7 @@ mod tests {
         assert_eq!(known, BTreeMap::from([("/pool".into(), Trouble::Unwritable)]));
         known = troubles(&mounts, &known, free(1));
         assert_eq!(known.get("/data"), Some(&Trouble::Full));
-        // Not at each byte.
+        // Hysteresis: 4% free still counts as full.
         known = troubles(&mounts, &known, free(4));
         assert_eq!(known.len(), 2);
         assert_eq!(troubles(&mounts, &known, free(5)).len(), 1);

@@ -1,8 +1,8 @@
-//! Engines: the interface between the node and any engine.
+//! The [`Engine`] trait, through which the node drives Incus, LXD or Kubernetes.
 //!
-//! Owns the seam: [`Engine`], and [`of`], the only place that names implementations. Each implementation is a folder:
-//! [`incus`] serves Incus and LXD, [`kubernetes`] Kubernetes. Static facts about an engine (directory, sockets, modules) are a row of
-//! [`stead_model::engine`]. The daemons of Incus and LXD are services of the image; Kubernetes has many, which depend on the node's part.
+//! Only this module names the implementations, [`incus`] (which also covers LXD) and [`kubernetes`]. Static facts such
+//! as directories, sockets and kernel modules are in [`stead_model::engine`]. The Incus and LXD daemons are services of
+//! the image, whereas Kubernetes adds its services at run time, depending on the node's role.
 //!
 //! ```text
 //!            API answers        journal written     bootstrap done, own member online
@@ -10,7 +10,7 @@
 //!                         |                                          ^
 //!                         +---> Waiting (join) --token--> Forming ---+
 //! ```
-//! A failure at any point is `Failed` with the reason, and retried.
+//! Any failure sets the state to `Failed` with a reason, and is retried.
 
 pub mod incus;
 pub mod kubernetes;
@@ -29,102 +29,102 @@ use stead_model::{
     node::EngineSpec,
 };
 
-/// A future of an engine.
+/// A boxed future returned by an [`Engine`] method.
 pub type Work<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// An engine refused, or an action failed; source and message are the implementation's own.
+/// An engine operation failed. The message and source come from the implementation.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct EngineError(Box<dyn Error + Send + Sync>);
 
 impl EngineError {
-    /// Wraps an implementation's error.
     pub fn new(error: impl Error + Send + Sync + 'static) -> Self {
         Self(Box::new(error))
     }
-    /// The engine has no such action.
+    /// Returns the error for an operation that this engine does not support.
     pub fn unsupported(action: &str) -> Self {
         Self(format!("this engine cannot {action}").into())
     }
 }
 
-/// What the node needs of its engine. All methods may be called at the same time: an implementation serialises actions
-/// that must not overlap, and answers [`Engine::status`] meanwhile.
+/// The operations that the node needs from its engine.
 ///
-/// The requests are the agent's messages, so that what only one engine needs (Kubernetes: whether a joining node is a
-/// control plane or a worker) is a field there and not another method here. Nodes need not join one after the other: an
-/// engine whose members join at once is asked for many tokens, and each node for its own join.
+/// Methods may be called concurrently. An implementation serialises operations that must not overlap, and keeps serving
+/// [`Engine::status`] meanwhile. Several nodes may join at the same time, each with its own token.
+///
+/// Requests are the agent's messages. An option that only one engine needs, such as whether a node joins as a control
+/// plane, is a field of the message rather than a separate method.
 pub trait Engine: Send + Sync {
-    /// Prepares the first start of the daemon. To be called once, when the engine's directory is mounted and before services
-    /// are started.
+    /// Prepares for the daemon's start. Call this once, after the engine's directory is mounted and before services
+    /// start.
     fn prepare(self: Arc<Self>) -> Work<'static, ()>;
 
-    /// Brings a started daemon to be a member of its cluster, or to wait for a token, also after an interruption; then
-    /// watches it. Ends when the node stops. An engine whose parts depend on what the node is to be adds them to `services`;
-    /// others are services of the image.
+    /// Bootstraps the engine until it is a cluster member or is waiting for a token, then monitors it until the node
+    /// stops. An engine whose components depend on the node's role adds them to `services`.
     fn settle(self: Arc<Self>, services: Supervisor) -> Work<'static, ()>;
 
-    /// The last observed state, at once.
+    /// Returns the last observed status without blocking.
     fn status(&self) -> EngineStatus;
 
-    /// The present state, from the engine; the last observed one while it is being formed.
+    /// Queries the engine for its current status. Returns the last observed one while it is forming or joining.
     fn status_now(&self) -> Work<'_, EngineStatus>;
 
-    /// A one-time token with which another node may join. First removes the remains of an interrupted join of that node
-    /// from the cluster.
+    /// Creates a one-time token for another node to join with, after removing any leftovers of that node's interrupted
+    /// join.
     fn join_token<'a>(&'a self, request: &'a JoinTokenRequest) -> Work<'a, Result<Token, EngineError>>;
 
-    /// Joins; returns once the node is an online member. Succeeds if it already is; after a failure the node is ready
-    /// for another token.
+    /// Joins the cluster and returns once the node is an online member. Succeeds if it already is one. After a failure
+    /// the node can accept another token.
     fn join<'a>(&'a self, request: &'a JoinRequest) -> Work<'a, Result<EngineStatus, EngineError>>;
 
-    /// Evacuates another member (unless forced) and removes it. Succeeds if it does not exist.
+    /// Removes another member, evacuating it first unless forced. Succeeds if the member does not exist.
     fn remove<'a>(&'a self, request: &'a RemoveMemberRequest) -> Work<'a, Result<(), EngineError>>;
 
-    /// Restores a member whose removal was begun, here (then waits for its end) or elsewhere. Succeeds if it does not
-    /// exist, since it was removed.
+    /// Restores a member whose removal was started but not finished, waiting for a removal still running on this node.
+    /// Succeeds if the member no longer exists.
     fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> Work<'a, Result<(), EngineError>>;
 
-    /// Writes all that the cluster can be made from again into [`stead_model::agent::BACKUP`] in the engine's directory; each
-    /// backup replaces the one before.
+    /// Writes everything needed to restore the cluster to [`stead_model::agent::BACKUP`] in the engine's directory,
+    /// replacing the previous backup.
     fn back_up(&self) -> Work<'_, Result<(), EngineError>> {
-        Box::pin(std::future::ready(Err(EngineError::unsupported("back its cluster up"))))
+        Box::pin(std::future::ready(Err(EngineError::unsupported("back up its cluster"))))
     }
 
-    /// Ends this node's membership, whatever the others say, and waits for a token; or makes the cluster again from the
-    /// backup, with this node as its only member.
+    /// Either discards this node's membership without contacting the cluster and waits for a token, or restores the
+    /// cluster from the backup with this node as its only member.
     fn reset<'a>(&'a self, _: &'a ResetRequest) -> Work<'a, Result<(), EngineError>> {
         Box::pin(std::future::ready(Err(EngineError::unsupported("be reset"))))
     }
 
-    /// Stops the workloads of this node, which run again when the engine does. An engine that needs the other members to stop
-    /// its own in order does it here, while they are there.
+    /// Stops this node's workloads so that they restart with the engine. This is called before a cluster-wide shutdown,
+    /// while the cluster still has quorum.
     fn rest(&self) -> Work<'_, Result<(), EngineError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Notes what it needs to know at the next boot, while its daemon still runs. The node ends.
+    /// Saves state for the next boot. This is called during node shutdown, while the daemon is still running.
     fn end(&self) -> Work<'_, Result<(), EngineError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// A one-time token with which a client named `client` can add its own certificate to the engine's trust store.
+    /// Creates a one-time token with which the client named `client` can add its certificate to the engine's trust
+    /// store.
     fn trust_token<'a>(&'a self, _client: &'a str) -> Work<'a, Result<Token, EngineError>> {
         Box::pin(std::future::ready(Err(EngineError::unsupported("issue trust tokens"))))
     }
 
-    /// The instances of the whole cluster.
+    /// Lists the instances or pods of the entire cluster.
     fn workloads(&self) -> Work<'_, Result<Vec<InstanceStatus>, EngineError>>;
 
-    /// Makes the engine trust a client, and returns what the engine's stock client needs: environment and files (for
-    /// Incus a configuration with one remote; for Kubernetes a kubeconfig).
+    /// Grants a client access and returns the environment and files that the stock CLI needs: a configuration with one
+    /// remote for Incus, or a kubeconfig for Kubernetes.
     fn access<'a>(&'a self, request: &'a AccessRequest) -> Work<'a, Result<Access, EngineError>>;
 }
 
-/// What an engine does on a machine whose spec gives it no part in a cluster.
+/// An engine's task on a standalone machine, which is not part of a cluster.
 pub type Unasked = fn(Handle, Supervisor) -> Work<'static, ()>;
 
-/// What the engine of an image does without a part in a cluster; `None` when that is nothing.
+/// Returns the task that an image's engine runs on a standalone machine, if any.
 pub fn unasked(kind: EngineKind) -> Option<Unasked> {
     match kind {
         EngineKind::Kubernetes => Some(|handle, services| Box::pin(kubernetes::serve_bare(handle, services))),
@@ -132,7 +132,7 @@ pub fn unasked(kind: EngineKind) -> Option<Unasked> {
     }
 }
 
-/// The engine of a node. The only place that maps kinds to implementations.
+/// Creates the engine that the spec selects, if any.
 pub fn of(spec: EngineSpec, node: &NodeName, handle: &Handle) -> Option<Arc<dyn Engine>> {
     let dialect = match spec.kind {
         EngineKind::None => return None,
@@ -141,7 +141,7 @@ pub fn of(spec: EngineSpec, node: &NodeName, handle: &Handle) -> Option<Arc<dyn 
         EngineKind::Kubernetes => {
             let made = Kubernetes::new(spec, node.clone(), handle.clone());
             if made.is_none() {
-                handle.warn("engine: the node spec does not say what part this node has in Kubernetes");
+                handle.warn("engine: the node spec selects Kubernetes but has no `kubernetes` section");
             }
             return made.map(|engine| Arc::new(engine) as Arc<dyn Engine>);
         }

@@ -1,4 +1,4 @@
-//! Executes network steps by netlink.
+//! Configures links, addresses and routes through netlink.
 
 use super::{Link, NetworkPlan, Step, plan};
 use crate::sysctl;
@@ -23,55 +23,45 @@ use stead_model::{
     node::{Bond, Neighbour, NetworkSpec, Route, SharedRoute},
 };
 
-/// Interval in ms at which a bond checks its links. It replaces a failed link after two or three checks.
+/// Interval at which a bond checks its links, in milliseconds. Failover takes two or three checks.
 const BOND_LOOK_MS: u32 = 100;
-/// Most ARP targets of a bond (BOND_MAX_ARP_TARGETS in the kernel).
+/// Maximum number of ARP targets per bond (BOND_MAX_ARP_TARGETS in the kernel).
 const MAX_ASKED: usize = 16;
-/// Metric of the routes of a cluster's topology: all other routes precede them, also those of a routing daemon. FRR takes the first
-/// byte of a kernel route's metric as its administrative distance.
+/// Metric of topology routes, chosen so that all other routes take precedence, including a routing daemon's. FRR reads
+/// the top byte of a kernel metric as the administrative distance.
 const LAST_RESORT: u32 = 250 << 24;
 
-/// A failed netlink operation.
+/// A netlink operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    /// A netlink socket cannot be opened.
     #[error("cannot open a netlink socket")]
     Socket(#[source] io::Error),
-    /// The kernel refused.
     #[error("cannot {what}")]
     Netlink {
-        /// The operation, as a fragment.
+        /// A lowercase description of the operation.
         what: String,
-        /// Why.
         #[source]
         source: rtnetlink::Error,
     },
-    /// A link is missing.
     #[error("interface {0} does not exist")]
     NoLink(String),
 }
 
-/// A netlink socket, served by a task.
+/// A netlink connection, driven by a background task.
 #[derive(Debug, Clone)]
 pub struct Netlink {
     handle: Handle,
 }
 
 impl Netlink {
-    /// Opens it in the current tokio runtime.
-    ///
-    /// # Errors
-    /// No socket.
+    /// Opens a connection on the current tokio runtime.
     pub fn open() -> Result<Self, NetworkError> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(NetworkError::Socket)?;
         tokio::spawn(connection);
         Ok(Self { handle })
     }
 
-    /// The node's links.
-    ///
-    /// # Errors
-    /// The kernel refused.
+    /// Lists the node's links.
     pub async fn links(&self) -> Result<Vec<Link>, NetworkError> {
         let mut found = Vec::new();
         let mut stream = self.handle.link().get().execute();
@@ -89,10 +79,7 @@ impl Netlink {
         Ok(found)
     }
 
-    /// Gives interfaces that have the first address of a pair the second one. They must be down.
-    ///
-    /// # Errors
-    /// The kernel refused.
+    /// Changes MAC addresses, given pairs of current and new address. The interfaces must be down.
     pub async fn readdress(&self, macs: &[(MacAddress, MacAddress)]) -> Result<(), NetworkError> {
         if macs.is_empty() {
             return Ok(());
@@ -100,16 +87,13 @@ impl Netlink {
         for link in self.links().await? {
             if let Some((_, own)) = macs.iter().find(|(now, _)| link.mac == Some(*now)) {
                 let message = LinkUnspec::new_with_index(link.index).address(own.0.to_vec()).build();
-                self.set(message, || format!("give {} its hardware address", link.name)).await?;
+                self.set(message, || format!("set the MAC address of {}", link.name)).await?;
             }
         }
         Ok(())
     }
 
-    /// Makes a neighbour permanent.
-    ///
-    /// # Errors
-    /// Its interface is missing, or the kernel refused.
+    /// Adds a permanent neighbour entry.
     pub async fn fix_neighbour(
         &self,
         Neighbour { interface, address, mac }: &Neighbour,
@@ -120,12 +104,10 @@ impl Netlink {
             self.handle.neighbours().add(index, *address).link_layer_address(&mac.0).replace().execute();
         added
             .await
-            .map_err(|source| NetworkError::Netlink { what: format!("fix neighbour {address}"), source })
+            .map_err(|source| NetworkError::Netlink { what: format!("add neighbour {address}"), source })
     }
 
-    /// Sets up a network: plans it for the present links, and executes every step that can be.
-    ///
-    /// Returns the failures; the rest of the network is up.
+    /// Plans and applies a network spec. Continues after failures and returns them all.
     pub async fn set_up(&self, spec: &NetworkSpec) -> Vec<String> {
         let links = match self.links().await {
             Ok(links) => links,
@@ -138,7 +120,7 @@ impl Netlink {
         errors
     }
 
-    /// Executes every step; returns the errors.
+    /// Applies every step of a plan and returns the errors.
     pub async fn apply(&self, plan: &NetworkPlan, links: &[Link]) -> Vec<String> {
         let mut indexes: HashMap<String, u32> = links.iter().map(|l| (l.name.clone(), l.index)).collect();
         let mut errors = Vec::new();
@@ -167,17 +149,17 @@ impl Netlink {
                 Ok(())
             }
             Step::Bridge { name, mac } => {
-                // Ports forward at once: without a second bridge there can be no loop.
+                // Skip the forwarding delay. With a single bridge there can be no loop.
                 let mut message = LinkBridge::new(name).forward_delay(0);
                 if let Some(mac) = mac {
                     message = message.address(mac.0.to_vec());
                 }
-                self.make(message.build(), &format!("make bridge {name}"), indexes).await
+                self.make(message.build(), &format!("create bridge {name}"), indexes).await
             }
             Step::Bond { name, bond } => {
-                let what = format!("make bond {name}");
+                let what = format!("create bond {name}");
                 let made = self.make(bond_message(name, bond), &what, indexes).await;
-                // The kernel's module, which was loaded for this bond, has made one of the same name.
+                // Loading the bonding module creates a default bond, which may have this name. Replace it.
                 let links = if made.is_err() { self.links().await? } else { Vec::new() };
                 let Some(own) = links.iter().find(|link| link.name == *name) else { return made };
                 self.handle.link().del(own.index).execute().await.map_err(refused(&what))?;
@@ -185,19 +167,19 @@ impl Netlink {
             }
             Step::Vlan { name, vlan } => {
                 let message = LinkVlan::new(name, index(&vlan.link)?, vlan.id).build();
-                let what = format!("make VLAN interface {name} ({} on {})", vlan.id, vlan.link);
+                let what = format!("create VLAN interface {name} (ID {} on {})", vlan.id, vlan.link);
                 self.make(message, &what, indexes).await
             }
             Step::Port { name, bridge } => {
                 let message = LinkUnspec::new_with_index(index(name)?).controller(index(bridge)?).build();
-                self.set(message, || format!("put {name} into {bridge}")).await
+                self.set(message, || format!("attach {name} to {bridge}")).await
             }
             Step::Mtu { name, mtu } => {
                 let message = LinkUnspec::new_with_index(index(name)?).mtu(u32::from(*mtu)).build();
-                self.set(message, || format!("set the mtu of {name} to {mtu}")).await
+                self.set(message, || format!("set the MTU of {name} to {mtu}")).await
             }
             Step::Sysctl { key, value } => {
-                // Fails without IPv6 in the kernel, where there is nothing to set.
+                // Ignore errors: the IPv6 sysctls do not exist on a kernel without IPv6.
                 let _ = std::fs::write(sysctl::path(key), value);
                 Ok(())
             }
@@ -230,19 +212,13 @@ impl Netlink {
             .map_err(|source| NetworkError::Netlink { what: what(), source })
     }
 
-    /// Adds an address, unless it exists.
-    ///
-    /// # Errors
-    /// The kernel refused.
+    /// Adds an address. Succeeds if it already exists.
     pub async fn add_address(&self, index: u32, address: IpNet) -> Result<(), NetworkError> {
         self.put_address(address, address_message(index, address)).await
     }
 
-    /// Adds an address that this node answers for, and that no connection of its own comes from: others would not know
-    /// whose it is. Without that mark the kernel prefers it for its length (RFC 6724, rules 3 and 8).
-    ///
-    /// # Errors
-    /// The kernel refused.
+    /// Adds a load balancer address, marked as deprecated so that outgoing connections do not use it. The kernel would
+    /// otherwise prefer it as the longest match (RFC 6724, rules 3 and 8).
     pub async fn add_service_address(&self, index: u32, address: IpAddr) -> Result<(), NetworkError> {
         let address = IpNet::from(address);
         let mut message = address_message(index, address);
@@ -259,7 +235,7 @@ impl Netlink {
         request.execute().await.map_err(refused(&format!("add address {address}")))
     }
 
-    /// Removes an address; a missing one is not an error.
+    /// Removes an address if it exists.
     pub async fn remove_address(&self, index: u32, address: IpNet) {
         let mut found = self.handle.address().get().set_link_index_filter(index).execute();
         while let Ok(Some(message)) = found.try_next().await {
@@ -273,10 +249,7 @@ impl Netlink {
         }
     }
 
-    /// Removes the route to a range; a missing one is not an error.
-    ///
-    /// # Errors
-    /// The kernel refused.
+    /// Removes a route if it exists.
     pub async fn remove_route(&self, index: u32, to: IpNet) -> Result<(), NetworkError> {
         let message = match to.network() {
             IpAddr::V4(network) => RouteMessageBuilder::<Ipv4Addr>::new()
@@ -298,10 +271,7 @@ impl Netlink {
         }
     }
 
-    /// Adds a route, or replaces it.
-    ///
-    /// # Errors
-    /// The kernel refused.
+    /// Adds or replaces a route.
     pub async fn add_route(&self, index: u32, route: &Route) -> Result<(), NetworkError> {
         let prefix = route.to.prefix_len();
         let message = match (route.to.network(), route.via) {
@@ -331,10 +301,8 @@ impl Netlink {
         self.handle.route().add(message).replace().execute().await.map_err(refused(&what))
     }
 
-    /// Adds or replaces a route with several next hops. The kernel finds their interfaces.
-    ///
-    /// # Errors
-    /// The kernel refused, for example because it does not reach a next hop directly.
+    /// Adds or replaces a multipath route. The kernel picks the interfaces, and fails if a next hop is not directly
+    /// reachable.
     pub async fn add_shared_route(&self, route: &SharedRoute) -> Result<(), NetworkError> {
         let prefix = route.to.prefix_len();
         let hops = route.via.iter().map(|hop| {
@@ -358,7 +326,7 @@ impl Netlink {
     }
 }
 
-/// The bond monitors its links by ARP if it has targets, else by their carriers.
+/// Builds a bond that monitors its links by ARP if it has targets, and by carrier otherwise.
 fn bond_message(name: &str, bond: &Bond) -> LinkMessage {
     let mode = match bond.mode {
         BondMode::ActiveBackup => Mode::ActiveBackup,
@@ -379,8 +347,8 @@ fn bond_message(name: &str, bond: &Bond) -> LinkMessage {
     }
 }
 
-/// IPv6 addresses are usable at once, without duplicate address detection, which would take a second: all nodes' addresses
-/// come from one plan.
+/// Builds an address message. IPv6 skips duplicate address detection, which takes a second and is unnecessary because
+/// one plan assigns all addresses.
 fn address_message(index: u32, address: IpNet) -> AddressMessage {
     match address {
         IpNet::V4(net) => AddressMessageBuilder::<Ipv4Addr>::new()

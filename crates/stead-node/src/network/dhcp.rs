@@ -1,7 +1,7 @@
-//! A small DHCPv4 client (RFC 2131): asks for a lease, sets address, routes and nameservers, and renews.
+//! A small DHCPv4 client (RFC 2131) that configures an interface's address, default route and nameservers, and renews
+//! the lease.
 //!
-//! Owns the exchange on one interface; [`wire`] owns the bytes. Requests ask for broadcast replies, since the interface
-//! has no address yet.
+//! Requests set the broadcast flag while the interface has no address.
 
 pub mod wire;
 
@@ -21,37 +21,32 @@ use stead_model::{
 use tokio::{net::UdpSocket, sync::oneshot, time::Instant};
 use wire::{Kind, Message};
 
-/// Resolves when an interface has its first lease.
+/// Resolves when an interface has obtained its first lease.
 pub type FirstLease = oneshot::Receiver<()>;
 
-/// First wait for a reply, doubled each time (RFC 2131 says 4 s, for networks shared by thousands of hosts).
+/// Initial reply timeout, which doubles after each attempt. RFC 2131 suggests 4 s, but that is meant for large
+/// networks.
 const FIRST_WAIT: Duration = Duration::from_millis(250);
-/// Longest wait for a reply.
 const LONGEST_WAIT: Duration = Duration::from_secs(16);
-/// Shortest lease assumed, so that a wrong server does not keep us busy.
+/// Shorter leases are extended to this, so that a misconfigured server cannot cause a busy loop.
 const SHORTEST_LEASE: Duration = Duration::from_secs(30);
 
-/// A lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
-    /// The leased address.
     pub address: Ipv4Net,
     /// Default gateways.
     pub routers: Vec<Ipv4Addr>,
-    /// Nameservers.
     pub nameservers: Vec<Ipv4Addr>,
-    /// Domain to search.
+    /// The DNS search domain.
     pub domain: Option<String>,
-    /// The server.
     pub server: Ipv4Addr,
-    /// Its duration.
     pub duration: Duration,
-    /// When to renew it, since its start (T1).
+    /// Time from the start of the lease until renewal (T1).
     pub renew: Duration,
 }
 
 impl Lease {
-    /// The lease in an acknowledgement. `None` when it lacks a required option.
+    /// Extracts the lease from a DHCPACK. Returns `None` if a required option is missing.
     pub fn from_ack(ack: &Message) -> Option<Self> {
         let mask =
             ack.addresses(wire::SUBNET_MASK).first().copied().unwrap_or(Ipv4Addr::new(255, 255, 255, 0));
@@ -73,7 +68,7 @@ impl Lease {
     }
 }
 
-/// Keeps a lease on an interface for as long as the node runs.
+/// Spawns a task that maintains a lease on an interface for as long as the node runs.
 pub fn keep(interface: String, spec: NetworkSpec, netlink: Netlink, handle: Handle) -> FirstLease {
     let (sender, first) = oneshot::channel();
     tokio::spawn(async move {
@@ -113,7 +108,7 @@ impl Client {
             .into_iter()
             .find(|l| l.name == interface)
             .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the interface does not exist"))?;
-        let mac = link.mac.ok_or_else(|| io::Error::other("the interface has no hardware address"))?;
+        let mac = link.mac.ok_or_else(|| io::Error::other("the interface has no MAC address"))?;
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, wire::CLIENT_PORT)).await;
         let socket = match socket {
             Ok(socket) => socket,
@@ -125,7 +120,7 @@ impl Client {
         Ok(Self { interface: interface.to_owned(), index: link.index, mac: mac.0, socket, hostname })
     }
 
-    /// The life of one lease: obtained, renewed as long as possible, and lost.
+    /// Obtains a lease and renews it, returning when it is lost.
     async fn keep(
         &self,
         spec: &NetworkSpec,
@@ -160,7 +155,7 @@ impl Client {
         }
     }
 
-    /// Repeats DISCOVER and REQUEST until there is a lease.
+    /// Repeats DHCPDISCOVER and DHCPREQUEST until a lease is granted.
     async fn ask(&self) -> Lease {
         let mut wait = FIRST_WAIT;
         loop {
@@ -183,7 +178,8 @@ impl Client {
         }
     }
 
-    /// Asks to renew the lease, first its server, then (from 7/8 of its time) any server. `None`: it has ended.
+    /// Renews the lease with its server, or with any server after 7/8 of its duration (T2). Returns `None` if it is
+    /// lost.
     async fn renew(&self, lease: &Lease, end: Instant) -> Option<Lease> {
         let rebind = end - lease.duration / 8;
         let mut wait = Duration::from_secs(1);
@@ -202,7 +198,7 @@ impl Client {
         None
     }
 
-    /// Sends a message and waits for an answer of these kinds to its transaction.
+    /// Sends a message and waits for a reply of one of these types with the same transaction ID.
     async fn exchange(
         &self,
         message: &Message,
@@ -212,7 +208,7 @@ impl Client {
     ) -> Option<Message> {
         self.socket.send_to(&message.encode(), SocketAddr::V4(to)).await.ok()?;
         let until = Instant::now() + wait;
-        // A reply with all options fits into an Ethernet frame.
+        // A reply fits in one Ethernet frame.
         let mut buffer = [0u8; 1500];
         loop {
             let (n, _) =
@@ -252,14 +248,14 @@ impl Client {
             if let Err(e) =
                 files::write(Path::new("/etc/resolv.conf"), &files::resolv_conf(&servers, &search))
             {
-                errors.push(format!("/etc/resolv.conf not written: {e}"));
+                errors.push(format!("cannot write /etc/resolv.conf: {e}"));
             }
         }
         errors
     }
 }
 
-/// Random, so that clients do not accept each other's answers.
+/// Returns a random transaction ID, so that clients do not accept each other's replies.
 fn transaction_id() -> u32 {
     let mut bytes = [0u8; 4];
     let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());

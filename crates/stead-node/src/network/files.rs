@@ -1,16 +1,16 @@
-//! Files of /etc that describe the network to programs.
+//! Generates /etc/hosts and /etc/resolv.conf.
 
 use std::{collections::BTreeMap, fs, io, net::IpAddr, path::Path};
 use stead_model::{metal::check::is_host_name, node::NetworkSpec};
 
-/// Most nameservers that the C library asks (MAXNS of resolv.h).
+/// Maximum number of nameservers that the C library uses (MAXNS in resolv.h).
 const MAX_NAMESERVERS: usize = 3;
 
-/// First lines of every /etc/hosts.
+/// The first lines of every /etc/hosts.
 const LOOPBACK: &str = "127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n\
     ff02::1 ip6-allnodes\nff02::2 ip6-allrouters\n";
 
-/// /etc/resolv.conf. Search domains that are not host names are left out.
+/// Generates /etc/resolv.conf, omitting invalid search domains.
 pub fn resolv_conf(nameservers: &[IpAddr], search: &[String]) -> String {
     let mut text = String::new();
     for server in nameservers.iter().take(MAX_NAMESERVERS) {
@@ -23,13 +23,13 @@ pub fn resolv_conf(nameservers: &[IpAddr], search: &[String]) -> String {
     text
 }
 
-/// /etc/hosts: loopback, the node itself, and the spec's hosts. Names that are not host names are left out.
+/// Generates /etc/hosts with loopback, the node itself and the spec's hosts, omitting invalid names.
 pub fn hosts(hostname: &str, domain: &str, spec: &NetworkSpec) -> String {
     let mut text = String::from(LOOPBACK);
     let own: Vec<IpAddr> =
         spec.interfaces.iter().flat_map(|i| i.addresses.iter().map(|a| a.addr())).collect();
     let mut names: BTreeMap<&str, Vec<IpAddr>> = BTreeMap::new();
-    // As in Debian: a node without a fixed address still resolves its own name.
+    // As on Debian, a node without a static address resolves its own name to 127.0.1.1.
     names.insert(hostname, if own.is_empty() { vec![IpAddr::from([127, 0, 1, 1])] } else { own });
     for (name, addresses) in &spec.hosts {
         names.entry(name).or_insert_with(|| addresses.clone());
@@ -46,10 +46,7 @@ pub fn hosts(hostname: &str, domain: &str, spec: &NetworkSpec) -> String {
     text
 }
 
-/// Writes a file of /etc atomically; a symbolic link, as systemd-resolved leaves, is replaced, not followed.
-///
-/// # Errors
-/// It cannot be written.
+/// Replaces a file in /etc atomically. A symlink, such as systemd-resolved's, is replaced rather than followed.
 pub fn write(path: &Path, text: &str) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;

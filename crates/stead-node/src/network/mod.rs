@@ -1,7 +1,7 @@
-//! The node's network: ordered steps from its spec and its links.
+//! Configures the node's network from its spec.
 //!
-//! [`plan`] chooses, [`apply`] uses netlink, [`dhcp`] keeps leases, [`files`] makes the files of /etc. Does not own
-//! instances' networks, which are the engine's.
+//! [`plan`] computes the steps, [`netlink`] applies them, [`dhcp`] maintains leases, and [`files`] generates the files
+//! in /etc. Instance networks are left to the engine.
 
 pub mod apply;
 pub mod dhcp;
@@ -17,118 +17,102 @@ use stead_model::{
 
 const HOUR_MS: &str = "3600000";
 
-/// A link of the kernel.
+/// A network interface as the kernel reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
-    /// Its index.
     pub index: u32,
-    /// Its present name.
     pub name: String,
-    /// Its hardware address, when it has an Ethernet one.
+    /// `None` for links that are not Ethernet.
     pub mac: Option<MacAddress>,
 }
 
-/// One step.
+/// One step of a network plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// Bring a link up.
+    /// Brings a link up.
     Up(String),
-    /// Rename a link, which is taken down for it.
+    /// Renames a link, taking it down first.
     Rename {
-        /// The link's index.
         index: u32,
-        /// Its new name.
         name: String,
     },
-    /// Make a bridge.
+    /// Creates a bridge.
     Bridge {
-        /// Its name.
         name: String,
-        /// Its hardware address; the kernel's choice would change with its ports.
+        /// A fixed MAC address. Otherwise it would change with the bridge's ports.
         mac: Option<MacAddress>,
     },
-    /// Make a bond. Its links are added like ports of a bridge, while they are down.
+    /// Creates a bond. Its links are attached with [`Step::Port`] while they are down.
     Bond {
-        /// Its name.
         name: String,
-        /// Its settings.
         bond: Bond,
     },
-    /// Make a VLAN interface.
+    /// Creates a VLAN interface.
     Vlan {
-        /// Its name.
         name: String,
-        /// Its carrier and identifier.
         vlan: Vlan,
     },
-    /// Add a link to a bridge or a bond.
+    /// Attaches a link to a bridge or bond.
     Port {
-        /// The link.
         name: String,
         /// The bridge or bond.
         bridge: String,
     },
-    /// Set the MTU.
+    /// Sets a link's MTU.
     Mtu {
-        /// The link.
         name: String,
         /// In bytes.
         mtu: u16,
     },
-    /// Set a kernel parameter of the link.
+    /// Sets a network sysctl.
     Sysctl {
-        /// File below /proc/sys.
+        /// Path relative to /proc/sys.
         key: String,
-        /// Value.
         value: String,
     },
-    /// Add an address.
+    /// Adds an address to a link.
     Address {
-        /// The link.
         name: String,
-        /// With its prefix.
         address: IpNet,
     },
-    /// Add a route.
+    /// Adds a route through a link.
     Route {
-        /// The link.
         name: String,
-        /// The route.
         route: Route,
     },
-    /// Add a route with one or more next hops, behind any interface.
+    /// Adds a route with one or more next hops, on any interface.
     SharedRoute(SharedRoute),
 }
 
-/// Kernel parameters of a node that forwards packets.
+/// Sysctls for a node that forwards packets.
 const FORWARDING: [(&str, &str); 3] = [
     ("net/ipv4/ip_forward", "1"),
     ("net/ipv6/conf/all/forwarding", "1"),
-    // Packets may return by another interface. The larger one of this value and an interface's own applies.
+    // Allow asymmetric routing. The kernel uses the larger of this value and the interface's own.
     ("net/ipv4/conf/all/rp_filter", "0"),
 ];
-/// Kernel parameters for several next hops: addresses, protocol and ports of a packet choose, so that connections between the same two
-/// nodes are divided, too. With policy 1, which stands for the same, namespaces of one kernel would all use the sender's hash.
+/// Sysctls for ECMP. Hashing on addresses, protocol and ports spreads connections even between the same two nodes.
+/// Policy 1 hashes the same fields, but namespaces on one kernel would all reuse the sender's hash.
 const DIVIDING: [(&str, &str); 4] = [
     ("net/ipv4/fib_multipath_hash_policy", "3"),
     ("net/ipv4/fib_multipath_hash_fields", "55"),
     ("net/ipv6/fib_multipath_hash_policy", "3"),
     ("net/ipv6/fib_multipath_hash_fields", "55"),
 ];
-/// Seed of the choice among next hops, for both families, since Linux 6.11.
+/// The ECMP hash seed for both address families (Linux 6.11 and later).
 const SEED: &str = "net/ipv4/fib_multipath_hash_seed";
 
-/// The steps, and the spec's interfaces that are missing.
+/// The steps that configure a node's network.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NetworkPlan {
-    /// In order.
     pub steps: Vec<Step>,
-    /// Names of interfaces that were not found.
+    /// Interfaces in the spec that were not found.
     pub missing: Vec<String>,
 }
 
-/// Plans the network. Links are identified by hardware address, then by name; two that swap names use a third one.
+/// Plans the network. Links are matched by MAC address, or by name if the spec gives none. Links that swap names pass
+/// through a temporary one.
 pub fn plan(spec: &NetworkSpec, links: &[Link]) -> NetworkPlan {
     let mut plan = NetworkPlan::default();
     let mut now: Vec<Link> = links.to_vec();
@@ -154,7 +138,7 @@ pub fn plan(spec: &NetworkSpec, links: &[Link]) -> NetworkPlan {
             plan.steps.push(Step::Bridge { name: interface.name.clone(), mac });
         }
     }
-    // VLAN interfaces may be on bonds.
+    // Create bonds first, because VLAN interfaces may sit on them.
     let is_new = |i: &&Interface| !now.iter().any(|l| l.name == i.name);
     for interface in spec.interfaces.iter().filter(is_new) {
         let Some(bond) = &interface.bond else { continue };
@@ -180,7 +164,7 @@ pub fn plan(spec: &NetworkSpec, links: &[Link]) -> NetworkPlan {
     for interface in spec.interfaces.iter().filter(|i| there(&i.name)) {
         plan_addresses(interface, spec.forwards, &mut plan);
     }
-    // Routes last: their gateways may be on any interface.
+    // Add routes last, because their gateways may be on any interface.
     for interface in spec.interfaces.iter().filter(|i| there(&i.name)) {
         for route in &interface.routes {
             plan.steps.push(Step::Route { name: interface.name.clone(), route: route.clone() });
@@ -190,7 +174,8 @@ pub fn plan(spec: &NetworkSpec, links: &[Link]) -> NetworkPlan {
     plan
 }
 
-/// Seed of the choice among next hops. With one seed, all nodes on a kernel choose alike, and some paths are never used.
+/// Derives a per-node ECMP seed. With a shared seed, all nodes would make the same choice and some paths would stay
+/// unused.
 fn seed(spec: &NetworkSpec) -> u32 {
     let first = spec.interfaces.iter().find_map(|interface| interface.addresses.first());
     let number = match first.map(IpNet::addr) {
@@ -198,7 +183,7 @@ fn seed(spec: &NetworkSpec) -> u32 {
         Some(IpAddr::V6(address)) => address.to_bits() as u32,
         None => 0,
     };
-    // 0 stands for the kernel's own.
+    // A seed of 0 selects the kernel's default.
     number.max(1)
 }
 
@@ -229,20 +214,20 @@ fn plan_addresses(interface: &Interface, forwards: bool, plan: &mut NetworkPlan)
             .push(Step::Sysctl { key: format!("net/ipv6/conf/{name}/{file}"), value: value.to_owned() });
     };
     if interface.addresses.iter().any(|a| a.addr().is_ipv6()) {
-        // It may be inherited from the host, or be set for all interfaces.
+        // IPv6 may be disabled by a default inherited from the host.
         sysctl("disable_ipv6", "0");
     }
-    // 2: also if the node forwards, which engines enable.
+    // The value 2 accepts router advertisements even with forwarding, which engines enable.
     sysctl("accept_ra", if interface.accept_ra { "2" } else { "0" });
     if !interface.accept_ra {
         sysctl("autoconf", "0");
-        // Each packet to a group goes to every node of a cluster. Nobody has this node's address, so it need not ask; and
-        // nobody listens to which groups it is in.
+        // Reduce multicast, which reaches every node of the cluster. Addresses are unique, so duplicate detection is
+        // unnecessary, and no router listens to MLD reports.
         sysctl("accept_dad", "0");
         sysctl("mldv2_unsolicited_report_interval", HOUR_MS);
     }
     if interface.dhcp || forwards {
-        // A DHCP reply comes from an address without a route yet; what a node forwards may come back by another interface.
+        // A DHCP reply arrives before any route exists, and forwarded traffic may be routed asymmetrically.
         plan.steps.push(Step::Sysctl { key: format!("net/ipv4/conf/{name}/rp_filter"), value: "0".into() });
     }
     plan.steps.push(Step::Up(name.clone()));
@@ -318,7 +303,7 @@ mod tests {
         let bond = at(&|step| matches!(step, Step::Bond { .. }));
         let vlan = at(&|step| matches!(step, Step::Vlan { name, .. } if name == "bond0.10"));
         assert!(bond.is_some() && bond < port && port < vlan && vlan < up("eth1"), "{:?}", plan.steps);
-        assert!(up("bond0") < up("bond0.10"), "an interface with a tag is up after the one that it is on");
+        assert!(up("bond0") < up("bond0.10"), "a VLAN interface comes up after its parent");
         assert!(matches!(plan.steps.last(), Some(Step::SharedRoute(route)) if route.via.len() == 2));
         let is_made_of_nothing = |step: &Step| matches!(step, Step::Vlan { name, .. } if name == "eth7.10");
         assert!(plan.missing == ["eth7"] && !plan.steps.iter().any(is_made_of_nothing));
@@ -326,7 +311,7 @@ mod tests {
         assert!(set("net/ipv4/ip_forward").is_some() && set("net/ipv4/conf/bond0/rp_filter").is_some());
         let seed =
             |step: &Step| matches!(step, Step::Sysctl { key, value } if key == SEED && value == "167772418");
-        assert!(at(&seed).is_some(), "10.0.1.2 as a number");
+        assert!(at(&seed).is_some(), "the seed is 10.0.1.2 as an integer");
     }
 
     #[test]
@@ -343,7 +328,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever names links have and get, no name is ever used twice, and each link ends with its own.
+        /// For any current and desired names, no name is used twice and every link ends up with its desired name.
         #[test]
         fn names_never_collide(order in Just(vec![0usize, 1, 2, 3]).prop_shuffle(), named in 0usize..5) {
             let links: Vec<Link> = (0..4).map(|n| link(n as u32 + 2, &format!("eth{}", order[n]))).collect();

@@ -1,16 +1,16 @@
-//! Supervised services.
+//! Starts, restarts and stops the node's services.
 //!
 //! ```text
 //!            dependencies ready          ready check holds
 //!  Waiting ───────────────────> Starting ────────────────> Ready
-//!     ^                            │ ends                    │ ends
+//!     ^                            │ exits                   │ exits
 //!     │                            v                         v
 //!     │            pause       ┌─────────── restart policy ───────────┐
 //!     └─(again: Starting)──── Backoff                 Done (exit 0) / Failed
 //!                          on stop, from anywhere: Stopped
 //! ```
-//! One task per service. A service starts once each service in its `after` has been ready once, and is stopped once
-//! each service that comes after it has stopped. The end of a service never ends the node.
+//! Each service has its own task. It starts once every service in its `after` list has been ready, and stops after all
+//! services that depend on it. A failing service never stops the node.
 
 pub mod ready;
 
@@ -37,18 +37,18 @@ use stead_model::{
 use stead_os::cgroup::Entrance;
 use tokio::sync::watch;
 
-/// First pause before a service is restarted.
+/// Initial delay before a service is restarted.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// Longest pause: a service that always fails is started twice a minute.
+/// Maximum restart delay.
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// A run of this length counts as good, and the next pause is the first again.
+/// A run of at least this length resets the restart delay.
 const GOOD_RUN: Duration = Duration::from_secs(60);
-/// Seconds between the stop signal and SIGKILL, unless the service sets another value.
+/// Default number of seconds between the stop signal and SIGKILL.
 const STOP_TIMEOUT_S: u32 = 20;
-/// Time limit of an onboot command in seconds, unless it sets another value.
+/// Default timeout of an onboot command, in seconds.
 const ONBOOT_TIMEOUT_S: u32 = 60;
 
-/// The next pause after one of `last`.
+/// Returns the next restart delay, given the previous delay and how long the service ran.
 pub fn next_pause(last: Option<Duration>, ran: Duration) -> Duration {
     match last {
         Some(last) if ran < GOOD_RUN => (last * 2).min(LONGEST_PAUSE),
@@ -56,7 +56,7 @@ pub fn next_pause(last: Option<Duration>, ran: Duration) -> Duration {
     }
 }
 
-/// A signal by its name as in kill(1), with or without `SIG`.
+/// Parses a signal name, with or without the `SIG` prefix.
 pub fn signal_of(name: &str) -> Option<Signal> {
     let name = name.strip_prefix("SIG").unwrap_or(name);
     let known = [
@@ -74,7 +74,7 @@ pub fn signal_of(name: &str) -> Option<Signal> {
     known.iter().find(|(n, _)| *n == name).map(|(_, s)| *s)
 }
 
-/// Whether a service with this exit is restarted.
+/// Returns whether the policy restarts a service after this exit. `None` means that it failed to start.
 pub fn restarts(policy: Restart, exit: Option<Exit>) -> bool {
     match policy {
         Restart::Always => true,
@@ -83,18 +83,18 @@ pub fn restarts(policy: Restart, exit: Option<Exit>) -> bool {
     }
 }
 
-/// Makes the process start in its own session and cgroups, with this limit of open files.
+/// Makes the command start in a new session, in the given cgroups, with an optional open file limit.
 fn isolate(command: &mut Command, cgroups: Entrance, nofile: Option<u64>) {
-    // SAFETY: between fork and exec only write(2), getrlimit(2), setrlimit(2) and setsid(2) are called, on descriptors
-    // opened before; all are async-signal-safe, nothing allocates, and errors are returned as numbers.
+    // SAFETY: the closure only calls write(2) on already open descriptors, getrlimit(2), setrlimit(2) and setsid(2).
+    // All are async-signal-safe, nothing allocates, and errors are plain errno values.
     #[allow(unsafe_code)]
     unsafe {
         command.pre_exec(move || {
             setsid()?;
             cgroups.enter()?;
             if let Some(limit) = nofile {
-                // Raising the hard limit needs CAP_SYS_RESOURCE, which a node in a container may lack: then it gets
-                // the highest limit allowed.
+                // Raising the hard limit requires CAP_SYS_RESOURCE, which a node in a container may lack. Fall back to
+                // the current hard limit.
                 if setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum: Some(limit) }).is_err()
                 {
                     let hard = getrlimit(Resource::Nofile).maximum;
@@ -106,7 +106,7 @@ fn isolate(command: &mut Command, cgroups: Entrance, nofile: Option<u64>) {
     }
 }
 
-/// A command whose output goes to a log.
+/// Redirects a command's stdout and stderr to a log.
 fn logged(command: &mut Command, log: &Log) -> io::Result<()> {
     let (reader, writer) = io::pipe()?;
     command.stdout(writer.try_clone()?).stderr(writer);
@@ -114,7 +114,7 @@ fn logged(command: &mut Command, log: &Log) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs onboot commands one after the other. A failure becomes a warning, and the next command runs.
+/// Runs the onboot commands in order. A failure is recorded as a warning and does not stop the rest.
 pub async fn run_onboot(steps: &[Onboot], handle: &Handle, tree: &Tree) {
     for step in steps {
         let log = Log::new(
@@ -131,7 +131,7 @@ pub async fn run_onboot(steps: &[Onboot], handle: &Handle, tree: &Tree) {
                 match wait_bounded(running, timeout).await {
                     Some(exit) if exit.success() => Ok(()),
                     Some(exit) => Err(exit.to_string()),
-                    None => Err(format!("took longer than {} s", timeout.as_secs())),
+                    None => Err(format!("timed out after {} s", timeout.as_secs())),
                 }
             }
             Err(e) => Err(format!("cannot start: {e}")),
@@ -143,25 +143,24 @@ pub async fn run_onboot(steps: &[Onboot], handle: &Handle, tree: &Tree) {
     }
 }
 
-/// Makes a file name from an onboot step's name, which may contain any character.
+/// Converts an onboot step's name, which may contain any character, to a safe file name.
 fn file_name(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '_' }).collect()
 }
 
-/// Progress of one service, for the others.
+/// A service's progress, which other services wait on.
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
-    /// It has been ready once, or exited with success.
+    /// The service has been ready at least once, or has exited successfully.
     ready: bool,
-    /// It is stopped and will not be restarted.
+    /// The service has stopped and will not be restarted.
     stopped: bool,
 }
 
-/// The supervised services. Clones share them.
+/// The service supervisor. Clones share the same services.
 #[derive(Debug, Clone)]
 pub struct Supervisor(Arc<Shared>);
 
-/// What all services share.
 #[derive(Debug)]
 struct Shared {
     handle: Handle,
@@ -170,11 +169,11 @@ struct Shared {
     entries: Mutex<Entries>,
 }
 
-/// The services that have a task.
+/// The services that have a running task.
 #[derive(Debug, Default)]
 struct Entries {
     all: Vec<Entry>,
-    /// The deadline of the node's stop: what is added later does not start.
+    /// The deadline of the node's shutdown, once it has begun. Services added afterwards do not start.
     stopping: Option<Instant>,
 }
 
@@ -187,8 +186,8 @@ struct Entry {
 }
 
 impl Supervisor {
-    /// Starts services, each once those in its `after` are ready. `services` has passed
-    /// [`stead_model::recipe::SystemSpec::check`]: the names in `after` exist and there is no cycle.
+    /// Starts services in dependency order. They must have passed [`stead_model::recipe::SystemSpec::check`], which
+    /// rules out unknown dependencies and cycles.
     pub fn start(services: Vec<Service>, handle: &Handle, tree: &Tree) -> Self {
         let supervisor = Self(Arc::new(Shared {
             handle: handle.clone(),
@@ -201,8 +200,7 @@ impl Supervisor {
         supervisor
     }
 
-    /// Starts more services, as [`Self::start`]; `after` may name earlier ones too. A name is free again once its service
-    /// was stopped by [`Self::stop_some`].
+    /// Starts additional services, which may depend on existing ones. A name can be reused after [`Self::stop_some`].
     pub fn add(&self, services: Vec<Service>) {
         let shared = &self.0;
         {
@@ -242,8 +240,7 @@ impl Supervisor {
         }
     }
 
-    /// Stops all, each after those that come after it, and returns when all have stopped. Those still running at
-    /// `deadline` are killed.
+    /// Stops all services in reverse dependency order and waits for them. Any still running at `deadline` are killed.
     pub async fn stop(&self, deadline: Instant) {
         let progress = {
             let mut entries = self.0.entries();
@@ -253,7 +250,7 @@ impl Supervisor {
         all_stopped(progress, deadline).await;
     }
 
-    /// Stops the services with these names, in their order, as [`Self::stop`], while the others go on.
+    /// Like [`Self::stop`], but only stops the named services.
     pub async fn stop_some(&self, names: &[&str], deadline: Instant) {
         let ours = |name: &str| names.contains(&name);
         let progress = self.0.entries().stop(deadline, ours);
@@ -265,7 +262,7 @@ impl Supervisor {
 async fn all_stopped(progress: Vec<watch::Receiver<Progress>>, deadline: Instant) {
     let all = async {
         for mut progress in progress {
-            // An error means that the task has ended, and the service with it.
+            // An error means that the task has exited, so the service has stopped.
             let _ = progress.wait_for(|p| p.stopped).await;
         }
     };
@@ -284,7 +281,7 @@ impl Entries {
         })
         .collect()
     }
-    /// The services that stop too, and before this one.
+    /// Returns the dependents of `name` that are also stopping, which must stop first.
     fn stopping_before(&self, name: &str) -> Vec<watch::Receiver<Progress>> {
         let dependents = self.all.iter().filter(|e| e.after.iter().any(|a| a == name));
         dependents.filter(|e| e.stop.borrow().is_some()).map(|e| e.progress.clone()).collect()
@@ -317,7 +314,7 @@ impl Shared {
     }
 }
 
-/// The node's phase from its services' states and restarts.
+/// Derives the node's phase from its services' states and restart counts.
 fn phase_of(states: impl Iterator<Item = (ServiceState, u32)>) -> NodePhase {
     let mut phase = NodePhase::Running;
     for (state, restarts) in states {
@@ -341,11 +338,11 @@ struct Task {
     stop: watch::Receiver<Option<Instant>>,
 }
 
-/// The end of one run of a service.
+/// How one run of a service ended.
 enum Ended {
-    /// By itself; `None` when it could not be started.
+    /// The service exited on its own, or failed to start if the status is `None`.
     Itself(Option<Exit>, String),
-    /// The node is stopping, with this deadline.
+    /// The service must stop by this deadline.
     Stopping(Option<Running>, Group, Instant),
 }
 
@@ -367,7 +364,7 @@ impl Task {
             self.status.last_exit = Some(why.clone());
             if !restarts(self.service.restart, exit) {
                 let well = exit.is_some_and(Exit::success);
-                self.note(EventKind::ServiceEnded, &format!("ended: {why}"));
+                self.note(EventKind::ServiceEnded, &format!("exited: {why}"));
                 self.tell(if well { ServiceState::Done } else { ServiceState::Failed }, None);
                 if well {
                     self.progress.send_modify(|p| p.ready = true);
@@ -378,8 +375,8 @@ impl Task {
             let wait = next_pause(pause, began.elapsed());
             pause = Some(wait);
             let again = wait.as_millis();
-            self.log.line(format!("stead-node: {why}; starting again in {again} ms").as_bytes());
-            self.note(EventKind::ServiceEnded, &format!("ended: {why}"));
+            self.log.line(format!("stead-node: {why}; restarting in {again} ms").as_bytes());
+            self.note(EventKind::ServiceEnded, &format!("exited: {why}"));
             self.tell(ServiceState::Backoff, None);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
@@ -391,7 +388,7 @@ impl Task {
         }
     }
 
-    /// Resolves when all services in `after` are ready, or with the deadline if the node stops first.
+    /// Waits until all dependencies are ready. Returns the deadline if a stop is requested first.
     async fn wait_for_needs(&mut self) -> Option<Instant> {
         let needs = &mut self.needs;
         let ready = async {
@@ -457,7 +454,7 @@ impl Task {
         }
     }
 
-    /// The main process has ended: its leftover processes would obstruct the next run.
+    /// Kills the processes left by an exited service, which could block its next run.
     fn ended(&self, exit: Option<Exit>, group: &Group) -> Ended {
         if !self.service.stop_main_only {
             group.kill();
@@ -465,7 +462,7 @@ impl Task {
         Ended::Itself(exit, exit.map_or_else(|| "lost".to_owned(), |e| e.to_string()))
     }
 
-    /// Stops the process, if one runs, after all services that come after it; then the task ends.
+    /// Stops the service's process, if any, after its dependents have stopped.
     async fn stopped(mut self, running: Option<Running>, group: Group, deadline: Instant) {
         let dependents = self.shared.entries().stopping_before(&self.service.name);
         let all = async {
@@ -514,9 +511,9 @@ impl Task {
         self.shared.handle.note(kind, format!("service {} {what}", self.service.name));
     }
 
-    /// Sets the state. Every call is a change, so it also sets `since_ms`.
+    /// Sets and publishes the state. Every call is a transition, so it also updates `since_ms`.
     fn tell(&mut self, state: ServiceState, pid: Option<u32>) {
-        // A readiness check is valid for one run.
+        // A passed readiness check only holds for the current run.
         self.status.checked &= state == ServiceState::Ready;
         self.status.state = state;
         self.status.since_ms = self.shared.handle.uptime_ms();
@@ -525,7 +522,7 @@ impl Task {
     }
 }
 
-/// Resolves with the deadline once the node is asked to stop.
+/// Resolves with the deadline once a stop is requested.
 async fn stop_wanted(stop: &mut watch::Receiver<Option<Instant>>) -> Instant {
     loop {
         if let Some(deadline) = *stop.borrow_and_update() {

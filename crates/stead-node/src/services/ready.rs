@@ -1,4 +1,4 @@
-//! Readiness checks of services.
+//! Readiness checks for services.
 
 use crate::{
     command::{base_command, wait_bounded},
@@ -12,14 +12,14 @@ use std::{
 use stead_model::recipe::Readiness;
 use tokio::net::{TcpStream, UnixStream};
 
-/// Pause between two checks: short, because a check takes microseconds and every dependent waits for it.
+/// Short, because a check takes microseconds and all dependents are waiting.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Pause between two runs of a check command, each of which is a process.
+/// Longer, because each check starts a process.
 const COMMAND_PAUSE: Duration = Duration::from_millis(100);
 /// A check command that runs longer is killed and counts as not ready.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Resolves once the service is ready; the caller drops this when the service ends.
+/// Resolves once the service is ready. The caller drops the future if the service exits.
 pub async fn wait(readiness: &Readiness, reaper: &Reaper) {
     while !is_ready(readiness, reaper).await {
         let pause = if matches!(readiness, Readiness::Command(_)) { COMMAND_PAUSE } else { PAUSE };

@@ -1,4 +1,4 @@
-//! Rules of supervision that need no process; the others are tested in `tests/` of this crate.
+//! Tests the supervision rules that need no processes. The crate's integration tests cover the rest.
 
 use super::*;
 
@@ -38,8 +38,8 @@ fn phases() {
     assert_eq!(of(&[(Ready, 0), (Done, 0)]), NodePhase::Running);
     assert_eq!(of(&[(Ready, 0), (Waiting, 0)]), NodePhase::Starting);
     assert_eq!(of(&[(Waiting, 0), (Backoff, 0)]), NodePhase::Degraded);
-    assert_eq!(of(&[(Starting, 1)]), NodePhase::Degraded, "it has ended once");
-    assert_eq!(of(&[(Ready, 3)]), NodePhase::Running, "it has recovered");
+    assert_eq!(of(&[(Starting, 1)]), NodePhase::Degraded, "the service has crashed once");
+    assert_eq!(of(&[(Ready, 3)]), NodePhase::Running, "the service has recovered");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Status of a real node in namespaces, from its agent.
+//! Tests the status that the agent of a real namespace node reports.
 
 use crate::common::{Layers, Node, PATIENCE, agent::Trust, skip};
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ async fn a_service_that_dies_every_200_ms_does_not_count_as_settled() {
     node.wait_for("agent listening");
     let agent = trust.client(&mut node);
     let until = Instant::now() + PATIENCE;
-    // Observations, after the first run, in which the service is ready but has not settled.
+    // Counts polls in which a restarted service is ready but has not settled.
     let mut unsettled_reruns = 0;
     let status = loop {
         let status = agent.status().await.unwrap();
@@ -31,7 +31,7 @@ async fn a_service_that_dies_every_200_ms_does_not_count_as_settled() {
             let started = last_start(&status);
             assert!(flap.since_ms >= started, "{flap:?} was started at {started} ms");
             if status.phase == NodePhase::Running && status.settled() {
-                // A run that a busy machine made longer.
+                // On a busy machine, one run can last long enough to settle.
                 assert!(started + SETTLED_MS <= status.uptime_ms, "{status:?}");
             } else if flap.restarts > 0 {
                 unsettled_reruns += 1;

@@ -1,4 +1,4 @@
-//! Disks of a node: formatted only when blank, kept over reboots, left unchanged when they have other content.
+//! Tests that disks are only formatted when blank, persist across reboots, and are otherwise left unchanged.
 
 use crate::common::{Disk, Layers, Node, agent::Trust, command, run, skip};
 use rustix::process::Signal;
@@ -11,7 +11,7 @@ use stead_model::agent::{DiskOutcome, NodePhase};
 use stead_testkit::host::LoopDisk;
 
 const MKFS: &str = "mkfs.ext4";
-/// Number of mount(2), as in /proc/PID/syscall.
+/// The system call number of mount(2), as shown in /proc/PID/syscall.
 #[cfg(target_arch = "x86_64")]
 const MOUNT_CALL: u32 = 165;
 #[cfg(not(target_arch = "x86_64"))]
@@ -30,7 +30,7 @@ fn write_at(file: &Path, offset: u64, bytes: &[u8]) {
     file.write_all(bytes).unwrap();
 }
 
-/// Digest of the file: loop devices have a page cache of their own.
+/// Hashes the backing file rather than the loop device, which has its own page cache.
 fn digest(file: &Path) -> String {
     run("sha256sum", &[file.to_str().unwrap()]).split(' ').next().unwrap().to_owned()
 }
@@ -72,7 +72,7 @@ fn other_content_of_a_disk_is_left_unchanged() {
     let mine = ext4("mine");
     let disks = [
         ("foreign", Disk::prepared(16, ext4("theirs")), "labelled \"theirs\""),
-        // The root directory's inode, the group descriptors and more are gone, but not the superblock.
+        // The superblock is intact, but the group descriptors and the root inode are overwritten.
         (
             "damaged",
             Disk::prepared(16, move |f| {
@@ -81,7 +81,7 @@ fn other_content_of_a_disk_is_left_unchanged() {
             }),
             "cannot be mounted",
         ),
-        // s_state says that errors were found.
+        // s_state records errors.
         (
             "errors",
             Disk::prepared(16, move |f| {
@@ -122,7 +122,7 @@ fn an_interrupted_format_is_repeated() {
         return;
     }
     let layers = Layers::new().with_program(MKFS);
-    // As a power failure leaves it: the mark, and a filesystem without its beginning or its end.
+    // Simulate a power loss during mkfs: the marker is present and the filesystem is incomplete.
     let disk = Disk::prepared(16, |f| {
         run(MKFS, &["-q", "-F", "-L", "mine", f.to_str().unwrap()]);
         write_at(f, 8192, &[0xa5; 100_000]);
@@ -152,7 +152,7 @@ fn the_first_blank_disk_is_taken_unless_one_has_the_label() {
     node.wait_for("] running");
     assert!(node.console().contains("disk any formatted"), "{}", node.console());
     node.shut_down();
-    // The same disk again, although another blank one now comes first.
+    // The labelled disk is chosen again, although a blank one now comes first.
     let node = Node::boot(&layers, spec, &[("a", &spare), ("b", &blank)]);
     node.wait_for("] running");
     assert!(node.console().contains("disk any found"), "{}", node.console());
@@ -175,7 +175,7 @@ fn a_root_on_the_data_disk_is_kept() {
         let mut node = Node::boot(&layers, spec, &[("data", &disk)]);
         node.wait_for("onboot count done");
         let log = node.log("onboot-count");
-        // The log itself is kept too, so the second boot's lines come after the first's.
+        // The log persists too, so it also contains the first boot's lines.
         assert_eq!(log.matches(" boot\n").count(), boots * (boots + 1) / 2, "{log}");
         assert_eq!(log.matches(" engine\n").count(), boots * (boots + 1) / 2, "{log}");
         assert!(!node.console().contains("state is lost"), "{}", node.console());
@@ -206,7 +206,7 @@ fn a_root_whose_disk_is_foreign_ends_in_rescue() {
     assert_eq!(digest(&disk.file), before);
 }
 
-/// A filesystem in a file, with a disk's file on it. While it is frozen (fsfreeze(8)), writes to the disk block.
+/// A filesystem that holds a disk's backing file. While it is frozen with fsfreeze(8), writes to the disk block.
 struct Host {
     dir: tempfile::TempDir,
     /// The disk, once it is attached.
@@ -228,7 +228,7 @@ impl Host {
     fn path(&self, name: &str) -> String {
         self.dir.path().join(name).display().to_string()
     }
-    /// A disk whose last user was killed: its filesystem has a journal to replay.
+    /// Attaches a disk whose filesystem was not unmounted cleanly, so that mounting it replays the journal.
     fn attach_disk_of_a_killed_node(&mut self, label: &str) {
         let (disk, inside) = (self.path("on/disk"), self.path("in"));
         fs::File::create(&disk).unwrap().set_len(64 << 20).unwrap();
@@ -237,7 +237,7 @@ impl Host {
         fs::create_dir(self.path("in/sub")).unwrap();
         fs::write(self.path("in/sub/kept"), "kept").unwrap();
         run("sync", &["-f", &inside]);
-        // A copy while it is mounted.
+        // Copy the image while it is still mounted.
         fs::copy(&disk, self.path("copy")).unwrap();
         run("umount", &[&inside]);
         fs::copy(self.path("copy"), &disk).unwrap();
@@ -254,7 +254,7 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // Each of these fails when there is nothing to undo.
+        // Ignore errors, which occur when there is nothing to undo.
         let _ = command("fsfreeze", &["--unfreeze", &self.path("on")]).output();
         for inner in ["in", "on"] {
             if inner == "on" {
@@ -277,13 +277,13 @@ async fn the_agent_answers_while_a_mount_replays_a_journal() {
     let trust = Trust::new();
     let spec = format!(r#"{},"system":{{"disks":[{}]}}"#, trust.spec(), rule("data", "mine"));
     host.freeze();
-    // Declared after the host and so dropped before it: a failure here leaves no mount behind.
+    // The node is declared after the host, so it is dropped first and a failure leaves no mount behind.
     let mut node = Node::boot_with_devices(&layers, &spec, &[("data", &disk)]);
     node.wait_for("agent listening");
     let agent = trust.client(&mut node);
-    // The mount is in progress when one of init's threads waits for the disk, uninterruptibly, in mount(2).
+    // The mount is in progress once one of init's threads is blocked in mount(2).
     let init = node.init().as_raw_nonzero();
-    node.wait_until("a thread that mounts", || {
+    node.wait_until("a thread in mount(2)", || {
         let tasks = fs::read_dir(format!("/proc/{init}/task")).unwrap().flatten();
         tasks.into_iter().any(|t| {
             let syscall = fs::read_to_string(t.path().join("syscall")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Bootstrap on real engines in bare namespaces. Needs root and mmdebstrap.
+//! Tests bootstrap on real engines in plain namespaces. Needs root and mmdebstrap.
 
 use crate::support::{Kind, Lan, tree};
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use stead_testkit::{
     wait,
 };
 
-/// Longer than an interrupted engine is given to make progress (45 s).
+/// Longer than the 45 s that an interrupted engine gets to make progress.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 macro_rules! need {
@@ -30,7 +30,7 @@ fn online(names: &[&str]) -> Vec<(String, String)> {
     names.iter().map(|n| ((*n).to_owned(), "Online".to_owned())).collect()
 }
 
-/// The engine trusts a client that asks for access, once, and its environment and files are those of the stock client.
+/// Asserts that granting access is idempotent and returns the stock client's environment and files.
 fn trusts_a_client(node: &mut crate::support::Node, variable: &str) {
     let now = OffsetDateTime::now_utc();
     let ca = ClusterCa::create(&"demo".parse().unwrap(), now).unwrap();
@@ -69,7 +69,7 @@ fn three_incus_nodes_form_a_cluster() {
         let status = nodes[i].tell(&format!("join {t}")).unwrap();
         assert_eq!(status["state"], "online");
         println!("{name} joined after {:?}", began.elapsed());
-        // A second join with a used token succeeds: it is already a member.
+        // Joining again with the used token succeeds, because the node is already a member.
         assert_eq!(nodes[i].tell(&format!("join {t}")).unwrap()["state"], "online");
     }
     assert_eq!(nodes[2].members(), online(&["node1", "node2", "node3"]));
@@ -86,7 +86,7 @@ fn three_incus_nodes_form_a_cluster() {
     trusts_a_client(&mut nodes[1], "INCUS_CONF");
     assert_eq!(nodes[1].tell("instances").unwrap(), json!([]));
 
-    // Removed properly, twice; then it joins again.
+    // Removal is idempotent, and the node can rejoin afterwards.
     nodes[0].tell("remove node3").unwrap();
     nodes[0].tell("remove node3").unwrap();
     assert_eq!(nodes[0].members(), online(&["node1", "node2"]));
@@ -94,7 +94,7 @@ fn three_incus_nodes_form_a_cluster() {
     let t = token(nodes[1].tell("join-token node3"));
     assert_eq!(nodes[2].tell(&format!("join {t}")).unwrap()["state"], "online");
 
-    // Two of three are gone: the third reports it.
+    // With two of three members down, the third reports that it is offline.
     nodes[1].power_off();
     nodes[2].power_off();
     nodes[0].await_state("offline", PATIENCE);
@@ -119,7 +119,7 @@ fn two_lxd_nodes_form_a_cluster() {
     nodes[1].await_state("waiting", PATIENCE);
 }
 
-/// The pool is btrfs on the disk, comes back after a reboot, and a disk with other data is left unchanged.
+/// The disk becomes a btrfs pool, which is mounted again after a reboot.
 #[test]
 fn the_storage_disk_becomes_the_pool() {
     need!("the_storage_disk_becomes_the_pool", Kind::Incus);
@@ -131,7 +131,7 @@ fn the_storage_disk_becomes_the_pool() {
     let t = token(first.tell("join-token node2"));
     let began = Instant::now();
     second.tell(&format!("join {t}")).unwrap();
-    // The engine looks for the link by UUID at once and then only every 500 ms, for 10 s in all.
+    // The engine checks for the by-uuid link immediately, then every 500 ms for up to 10 s.
     println!("joining took {:?}", began.elapsed());
     for node in [&first, &second] {
         let pool = node.client(&["storage", "show", "default", "--target", &node.name()]).unwrap();
@@ -159,12 +159,12 @@ fn a_disk_with_data_is_left_unchanged() {
         let status = node.tell("status").unwrap();
         (status["state"] == "failed").then(|| status["detail"].to_string())
     });
-    assert!(detail.contains("contains something other than a pool"), "{detail}");
+    assert!(detail.contains("contains data that is not a pool"), "{detail}");
     assert!(std::fs::read(disk.device()).unwrap() == before, "the disk was written to");
 }
 
-/// Power fails at moments spread over the whole initialisation; afterwards the node always becomes the only member,
-/// online, with its pool on the storage disk.
+/// After a power cut at any point of initialisation, the node becomes the only member, online, with its pool on the
+/// storage disk.
 #[test]
 fn power_cuts_while_initialising() {
     need!("power_cuts_while_initialising", Kind::Incus);
@@ -173,7 +173,7 @@ fn power_cuts_while_initialising() {
     let cuts = often(8, 40);
     for cut in 0..cuts {
         let mut node = lan.node_with_disk(Kind::Incus, 1, &disk);
-        // It is all over 0.4 s to 0.9 s after the node is up.
+        // Initialisation finishes 0.4 s to 0.9 s after the node is up.
         std::thread::sleep(Duration::from_millis(100 + cut * 840 / cuts));
         node.power_off();
         node.power_on();
@@ -192,13 +192,13 @@ fn power_cuts_while_initialising() {
     }
 }
 
-/// Number of repetitions: `few` in CI, `many` on request (`make faults`).
+/// Returns the number of repetitions: `few` in CI, `many` in the long test run.
 fn often(few: u64, many: u64) -> u64 {
     if has_time() { many } else { few }
 }
 
-/// The joining node loses power, or its daemon is killed, at moments spread over the whole join; it ends online, at
-/// once or by a new token, and nothing of the failed attempt stays in the cluster.
+/// After a power cut or daemon kill at any point of a join, the node comes online, either directly or with a new token.
+/// The failed attempt leaves nothing in the cluster.
 #[test]
 fn a_joiner_dies_at_any_moment() {
     need!("a_joiner_dies_at_any_moment", Kind::Incus);
@@ -225,7 +225,7 @@ fn a_joiner_dies_at_any_moment() {
             }
         }
         let begun = Instant::now();
-        let state = wait::answer(PATIENCE, "either end", || {
+        let state = wait::answer(PATIENCE, "the node to be online or waiting", || {
             let state = joiner.state();
             (state == "online" || state == "waiting").then_some(state)
         });
@@ -242,5 +242,5 @@ fn a_joiner_dies_at_any_moment() {
         disk.clear();
     }
     println!("{retried} of {cuts} joined by a second token");
-    assert!(retried > 0, "no cut hit a join");
+    assert!(retried > 0, "no power cut interrupted a join");
 }

@@ -1,4 +1,4 @@
-//! Tests of this crate from outside; `cargo test -p stead-node --test it engine::` selects a module.
+//! Integration tests. Select a module with `cargo test -p stead-node --test it engine::`.
 
 mod agent;
 mod common;

@@ -1,4 +1,4 @@
-//! A node in namespaces: root, services, their end, and rescue.
+//! Tests a namespace node's root filesystem, services, shutdown and rescue mode.
 
 use crate::common::{Layers, Node, skip};
 use rustix::process::Signal;
@@ -49,7 +49,7 @@ fn services_start_in_order_of_readiness_and_stop_in_reverse() {
         log = fs::read_to_string(&path).unwrap_or_default();
         log.ends_with('\n')
     });
-    // Each line has a date and the milliseconds since init began.
+    // Each line starts with a date and the milliseconds since init started.
     assert!(log.starts_with("20") && log.contains("Z +") && log.ends_with(" up\n"), "{log}");
     let console = node.shut_down();
     assert!(
@@ -80,17 +80,17 @@ fn a_failing_service_is_restarted_and_the_node_lives() {
         sh("good", "exec sleep 1000", ""),
     ]);
     let mut node = Node::boot(&layers, &spec, &[]);
-    node.wait_until("four tries", || node.console().matches("service bad ended: exit 3").count() >= 4);
+    node.wait_until("four attempts", || node.console().matches("service bad exited: exit 3").count() >= 4);
     let tries = node.log("bad");
-    for pause in ["again in 100 ms", "again in 200 ms", "again in 400 ms"] {
+    for pause in ["restarting in 100 ms", "restarting in 200 ms", "restarting in 400 ms"] {
         assert!(tries.contains(pause), "{tries}");
     }
     assert!(
-        node.console().contains("service absent ended: cannot start: No such file"),
+        node.console().contains("service absent exited: cannot start: No such file"),
         "{}",
         node.console()
     );
-    assert_eq!(node.console().matches("service once ended").count(), 1);
+    assert_eq!(node.console().matches("service once exited").count(), 1);
     assert_eq!(node.console().matches("service good started").count(), 1);
     node.shut_down();
 }
@@ -109,7 +109,7 @@ fn a_service_that_does_not_stop_is_killed_with_its_children() {
     node.signal(Signal::TERM);
     let began = Instant::now();
     let (status, console) = node.wait();
-    assert!(began.elapsed() >= Duration::from_millis(900), "TERM got its second: {:?}", began.elapsed());
+    assert!(began.elapsed() >= Duration::from_millis(900), "the service gets one second after SIGTERM: {:?}", began.elapsed());
     assert_eq!(status.signal(), Some(Signal::INT.as_raw()), "{console}");
     assert!(console.contains("service stubborn stopped"), "{console}");
 }
@@ -120,14 +120,14 @@ fn leftover_processes_of_a_service_end_before_its_next_start() {
         return;
     }
     let layers = Layers::new();
-    // The child would live on and hold e.g. a port.
+    // A surviving child could hold a port, for example.
     let spec = services(&[sh(
         "leaver",
         "test -e /run/child && kill -0 $(cat /run/child) && echo LEFTOVER; (exec sleep 1000) & echo $! > /run/child; exit 1",
         "",
     )]);
     let mut node = Node::boot(&layers, &spec, &[]);
-    node.wait_until("three tries", || node.console().matches("service leaver ended").count() >= 3);
+    node.wait_until("three attempts", || node.console().matches("service leaver exited").count() >= 3);
     assert!(!node.log("leaver").contains("LEFTOVER"), "{}", node.log("leaver"));
     node.shut_down();
 }
@@ -175,7 +175,7 @@ fn the_root_is_the_layers_and_nothing_of_the_host() {
     node.wait_for("] running");
     let console = node.console();
     assert!(console.contains("onboot look done"), "{console}");
-    assert!(console.contains("onboot slow failed: took longer than 1 s"), "{console}");
+    assert!(console.contains("onboot slow failed: timed out after 1 s"), "{console}");
     assert!(console.contains("onboot bad failed: exit 7"), "{console}");
     let hosts = fs::read_to_string("/proc/sys/vm/overcommit_memory").unwrap();
     let stays = format!("sysctl vm.overcommit_memory stays {} instead of 99", hosts.trim());
@@ -195,7 +195,7 @@ fn the_root_is_the_layers_and_nothing_of_the_host() {
         look.contains(" lo\n") && !look.contains(" eth0\n"),
         "sysfs shows another network namespace: {look}"
     );
-    // Every mount is the node's own; nothing of the host's tree but the program itself.
+    // The only mount from the host's filesystem is the `stead-node` binary.
     let ours = ["/proc", "/sys", "/dev", "/run", "/tmp"];
     for line in look.lines().filter(|l| l.contains(" - ")) {
         let fields: Vec<&str> = line.split(' ').collect();
@@ -206,20 +206,20 @@ fn the_root_is_the_layers_and_nothing_of_the_host() {
     }
     assert!(
         fs::symlink_metadata(node.path("/run/stead/boot.json")).is_err(),
-        "the spec with the agent's key is gone"
+        "the state file with the agent's key is deleted"
     );
     assert!(fs::write(node.path("/run/stead/stead-node"), "x").is_err(), "the host's file is read-only");
     node.shut_down();
 }
 
-/// Whether or not a write is refused, the host's parameters and knobs stay as they are; what belongs to the node's
-/// namespaces can be set.
+/// Writes from a node never change the host's kernel settings, whether or not they appear to succeed. Namespaced
+/// settings can be changed.
 #[test]
 fn what_a_node_writes_to_the_kernel_stays_its_own() {
     if skip("what_a_node_writes_to_the_kernel_stays_its_own", &[]) {
         return;
     }
-    /// Files of the host, and whether a node's write appears to succeed.
+    /// Host-wide files, a value to write, and whether the write appears to succeed.
     const HOSTS: [(&str, &str, bool); 10] = [
         ("/proc/sys/kernel/panic", "17", true),
         ("/proc/sys/kernel/panic_on_oops", "0", true),
@@ -238,13 +238,13 @@ fn what_a_node_writes_to_the_kernel_stays_its_own() {
         ("/proc/sys/kernel/shmmax", "123456789"),
         ("/sys/class/net/lo/tx_queue_len", "777"),
     ];
-    /// The host's values, given back should a node have changed them.
+    /// Restores the host's values in case a node has changed them.
     struct Hosts(Vec<Option<Vec<u8>>>);
     impl Drop for Hosts {
         fn drop(&mut self) {
             for ((file, ..), before) in HOSTS.iter().zip(&self.0) {
                 if let Some(before) = before.as_ref().filter(|b| fs::read(file).ok().as_ref() != Some(*b)) {
-                    // Of a knob with several words the one in brackets is its value.
+                    // In a file that lists options, the active one is in brackets.
                     let text = String::from_utf8_lossy(before);
                     let chosen = text.split_once('[').and_then(|(_, rest)| rest.split_once(']'));
                     let _ = fs::write(file, chosen.map_or(&*text, |(word, _)| word));
@@ -268,7 +268,7 @@ fn what_a_node_writes_to_the_kernel_stays_its_own() {
     node.wait_for("] running");
     let said = node.log("onboot-write");
     let after: Vec<_> = HOSTS.iter().map(|(file, ..)| fs::read(file).ok()).collect();
-    assert_eq!(*before, after, "the host is as it was: {said}");
+    assert_eq!(*before, after, "the host's settings are unchanged: {said}");
     for ((file, value, succeeds), there) in HOSTS.iter().zip(before) {
         let says = said.contains(&format!("{file} = {value}"));
         assert_eq!(says, *succeeds && there.is_some(), "{file}: {said}");
@@ -278,7 +278,7 @@ fn what_a_node_writes_to_the_kernel_stays_its_own() {
     }
     assert!(said.contains(" end") && !said.contains("SYSRQ") && !said.contains("IRQ"), "{said}");
     let console = node.console();
-    for failed in ["read-only", "bind ", "in the place of", "make directory", "cgroup"] {
+    for failed in ["read-only", "bind-mount ", "mount a private copy", "create directory", "cgroup"] {
         assert!(!console.contains(&format!("warning: {failed}")), "{console}");
     }
     node.shut_down();
@@ -308,7 +308,7 @@ fn an_impossible_boot_ends_in_rescue() {
         let mut node = Node::boot_raw(&[layer], spec, &[], None);
         node.wait_for("RESCUE: ");
         assert!(node.console().contains(why), "no {why:?} in {}", node.console());
-        // It still runs, in its own root.
+        // The node keeps running in its rescue root.
         std::thread::sleep(Duration::from_millis(300));
         let root: Vec<PathBuf> =
             fs::read_dir(node.path("/")).unwrap().flatten().map(|e| e.file_name().into()).collect();

@@ -1,4 +1,4 @@
-//! A node's network in a namespace with real links: names, bridge, addresses, routes, and a lease from dnsmasq.
+//! Tests a namespace node's network on real links: names, bridges, addresses, routes and a lease from dnsmasq.
 
 use crate::common::{Layers, Node, command, run, skip};
 use std::{
@@ -7,14 +7,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Two network namespaces with a cable between them; gone at the end.
+/// Two network namespaces connected by a veth pair, deleted on drop.
 struct Cable {
     node: String,
     host: String,
 }
 
 impl Cable {
-    /// `mac`: of the node's end, whose name is `wire`.
+    /// `mac` is the address of the node's end, which is named `wire`.
     fn new(tag: &str, mac: &str) -> Self {
         let name = |end: &str| format!("stnode-{tag}-{end}-{}", std::process::id());
         let cable = Self { node: name("n"), host: name("h") };
@@ -147,7 +147,7 @@ fn a_lease_is_obtained_kept_and_used() {
     assert_eq!(node.read("/etc/resolv.conf"), "nameserver 10.99.0.9\nsearch lan\n");
     let lease = || fs::read_to_string(&leases).unwrap_or_default();
     assert!(lease().contains("02:00:00:00:99:04") && lease().contains(" n1 "), "{}", lease());
-    // Renewed after the server's time (our least is 15 s): its end, the first word, advances.
+    // The client renews after its minimum of 15 s, which changes the expiry time in the lease file.
     let (first, until) = (lease(), Instant::now() + Duration::from_secs(90));
     while lease() == first {
         assert!(Instant::now() < until, "not renewed: {first}");

@@ -1,8 +1,7 @@
-//! A node as `/init` of a VM: real kernel, real drives, under emulation.
+//! Tests `stead-node` as `/init` of an emulated VM with a real kernel and drives.
 //!
-//! Needs an image store with an image that has a kernel and e2fsprogs: its path in `STEAD_TEST_STORE`, the image's name
-//! in `STEAD_TEST_IMAGE` (`incus-node` when absent). The store's kernel, initrd and layers are used, with the
-//! `stead-node` under test as `/init`.
+//! `STEAD_TEST_STORE` must point to an image store, and `STEAD_TEST_IMAGE` (default `incus-node`) must name an image
+//! with a kernel and e2fsprogs. The binary under test replaces that image's `/init`.
 
 use crate::common::{command, find};
 use std::{
@@ -45,7 +44,7 @@ impl Image {
     }
 }
 
-/// One file of a newc cpio (Documentation/driver-api/early-userspace/buffer-format.rst in the kernel).
+/// Encodes one newc cpio entry (the kernel's Documentation/driver-api/early-userspace/buffer-format.rst).
 fn cpio_entry(name: &str, mode: u32, data: &[u8]) -> Vec<u8> {
     let mut out = b"070701".to_vec();
     for field in [1, mode, 0, 0, 1, 0, data.len() as u32, 0, 0, 0, 0, name.len() as u32 + 1, 0] {
@@ -70,7 +69,7 @@ impl Vm {
         let mut initrd = fs::read(image.blob(&boot.initrd.as_ref().unwrap().digest)).unwrap();
         initrd.resize(initrd.len().next_multiple_of(4), 0);
         let init = fs::read(env!("CARGO_BIN_EXE_stead-node")).unwrap();
-        // A later archive's files replace an earlier one's.
+        // Files in a later archive replace those in an earlier one.
         initrd.extend(cpio_entry("init", 0o100_755, &init));
         initrd.extend(cpio_entry("TRAILER!!!", 0, &[]));
         let initrd_file = dir.path().join("initrd");
@@ -127,7 +126,7 @@ impl Vm {
     }
 
     fn wait_for_end(&mut self) -> String {
-        wait::within(wait::EMULATED, "it powers off", || self.child.try_wait().unwrap().is_some());
+        wait::within(wait::EMULATED, "the VM powers off", || self.child.try_wait().unwrap().is_some());
         self.console()
     }
 }
@@ -148,7 +147,7 @@ fn a_vm_boots_from_drives_and_keeps_its_data_disk() {
     let dir = tempfile::tempdir().unwrap();
     let disk = dir.path().join("data");
     fs::File::create(&disk).unwrap().set_len(64 << 20).unwrap();
-    // The last service powers the node off, as the agent would.
+    // The last service powers the node off.
     let spec = r#"{"schema":1,"cluster":"c","name":"vm1","root":{"disk":"data"},"system":{"engine":"none",
         "onboot":[{"name":"count","command":["/bin/sh","-c","echo x >> /root/boots; echo boots $(wc -l < /root/boots) > /dev/console"]}],
         "services":[{"name":"off","restart":"never","command":["/bin/sh","-c","kill -TERM 1"]}]}}"#;

@@ -9,7 +9,7 @@ use stead_model::{
 };
 use stead_testkit::wait::eventually_async;
 
-/// Time limit for any output.
+/// Timeout for each piece of output.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn request(command: &[&str]) -> ExecRequest {
@@ -27,11 +27,11 @@ struct Heard {
     exit: ExecExit,
 }
 
-/// Waits for output that begins with this. A terminal's lines arrive in any number of pieces.
+/// Reads output until it equals `want`. A terminal can split a line into any number of frames.
 async fn begins_with(output: &mut ExecOutput, want: &str) {
     let mut said = Vec::new();
     while said.len() < want.len() {
-        let next = tokio::time::timeout(PATIENCE, output.next()).await.expect("it begins");
+        let next = tokio::time::timeout(PATIENCE, output.next()).await.expect("output starts in time");
         match next.unwrap() {
             Some(Event::Stdout(piece)) => said.extend_from_slice(&piece),
             other => panic!("{other:?} after {said:?}"),
@@ -43,7 +43,7 @@ async fn begins_with(output: &mut ExecOutput, want: &str) {
 async fn hear(output: &mut ExecOutput) -> Heard {
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     loop {
-        let next = tokio::time::timeout(PATIENCE, output.next()).await.expect("it goes on");
+        let next = tokio::time::timeout(PATIENCE, output.next()).await.expect("more output arrives in time");
         match next.unwrap().unwrap() {
             Event::Stdout(data) => stdout.extend_from_slice(&data),
             Event::Stderr(data) => stderr.extend_from_slice(&data),
@@ -127,7 +127,7 @@ async fn five_mebibytes_go_through_cat_unchanged() {
         }
     };
     assert_eq!(exit.code, 0);
-    assert!(got == data, "{} of {} bytes, or others", got.len(), data.len());
+    assert!(got == data, "output differs from input: received {} of {} bytes", got.len(), data.len());
     drop(feed.await.unwrap());
 }
 
@@ -146,7 +146,7 @@ async fn a_command_that_does_not_read_its_input_still_ends() {
     let (mut input, mut output) =
         node.client.exec(&request(&["sh", "-c", "head -c 1 >/dev/null; echo done"])).await.unwrap().split();
     let feed = tokio::spawn(async move {
-        // Fails when the node closes; output sent before is still received.
+        // This fails once the node closes the connection, but earlier output is still received.
         let _ = input.stdin(vec![b'x'; 5 << 20]).await;
     });
     let heard = hear(&mut output).await;
@@ -160,7 +160,7 @@ async fn background_processes_do_not_hold_the_client() {
     let node = node().await;
     let heard = sh(&node, "sleep 60 & echo started").await;
     assert_eq!((heard.stdout.as_str(), heard.exit.code), ("started\n", 0));
-    // Not even if they never stop writing.
+    // This also holds if they never stop writing.
     for tty in [None, Some(Size { rows: 24, columns: 80 })] {
         let talking =
             ExecRequest { tty, ..request(&["sh", "-c", "trap '' HUP; echo started; yes & exit 6"]) };
@@ -184,11 +184,11 @@ async fn signals_reach_the_process_group() {
         .unwrap()
         .split();
     assert_eq!(output.next().await.unwrap(), Some(Event::Stdout("ready\n".into())));
-    // There is no signal of this number: nothing happens.
+    // An invalid signal number is ignored.
     input.signal(200).await.unwrap();
     input.signal(10).await.unwrap();
     let heard = hear(&mut output).await;
-    // The group's sleep got the signal too and dies of it.
+    // The signal also reached `sleep`, which is in the same group, and killed it.
     assert!(heard.stdout.ends_with("caught\n"), "{:?}", heard.stdout);
     assert_eq!(heard.exit.code, 9);
 }
@@ -197,9 +197,9 @@ async fn signals_reach_the_process_group() {
 async fn a_command_ends_with_its_client() {
     let node = node().await;
     for (script, stdin) in [
-        // Reads nothing, and the pipe is full: the node cannot read frames any more, but still notices.
+        // The command never reads stdin, so the node stops reading frames. It must still detect the disconnect.
         ("echo $$; exec sleep 1000", 5 << 20),
-        // Ignores the hang-up, and so do its children.
+        // The command and its children ignore SIGHUP.
         ("trap '' HUP; sleep 1000 & echo $!; wait", 0),
         ("echo $$; exec cat", 0),
     ] {
@@ -214,7 +214,7 @@ async fn a_command_ends_with_its_client() {
         let _ = feed.await;
         drop(output);
         eventually_async(script, || {
-            // A zombie of another parent has ended too.
+            // An orphaned zombie counts as exited.
             test_kill_process(pid).is_err()
                 || std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero()))
                     .map_or(true, |s| s.contains(") Z "))
@@ -254,9 +254,9 @@ async fn a_terminal_resizes_interrupts_and_ends_its_input() {
     let heard = hear(&mut output).await;
     assert_eq!((heard.stdout.as_str(), heard.exit.code), ("50 132\r\n", 0));
 
-    // ^C typed; a signal sent; ^D by closing stdin.
+    // Three cases: a typed Ctrl-C, a signal frame, and Ctrl-D sent by closing stdin.
     for how in 0..3 {
-        // No `exec`: a shell interrupted right before it loses the interrupt.
+        // Avoid `exec`: a shell that is interrupted just before it loses the signal.
         let script = match how {
             2 => "stty -echo; echo ready; cat; exit 5",
             _ => "echo ready; while :; do sleep 0.05; done",
@@ -290,7 +290,7 @@ async fn commands_run_side_by_side_up_to_the_limit() {
         let heard = hear(s.output()).await;
         assert_eq!((heard.stdout, heard.exit.code), (format!("hello {n}"), n as i32));
     }
-    // Their slots are free again once the node has seen them close.
+    // The slots are released once the node sees the connections close.
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(sh(&node, "exit 4").await.exit.code, 4);
 }

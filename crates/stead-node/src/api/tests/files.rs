@@ -17,7 +17,7 @@ fn entry(builder: &mut Builder<Vec<u8>>, path: &str, kind: EntryType, link: Opti
     header.set_uid(0);
     header.set_gid(0);
     header.set_mtime(1_000_000_000);
-    // Written by hand, because the library refuses hostile names.
+    // Write the name directly, because the tar crate rejects malicious names.
     let name = &mut header.as_gnu_mut().unwrap().name;
     name[..path.len()].copy_from_slice(path.as_bytes());
     if let Some(link) = link {
@@ -78,7 +78,7 @@ async fn a_tree_goes_there_and_back_unchanged() {
     assert_eq!(fs::read_to_string(back.join("sub").join("ü".repeat(90))).unwrap(), "long name");
     assert_eq!(fs::read_link(back.join("sub/link")).unwrap(), Path::new("../script"));
     assert_eq!(fs::read_link(back.join("dangling")).unwrap(), Path::new("/absolute/nowhere"));
-    // Unpacked over itself: files are replaced, links are not followed.
+    // Unpacking over an existing tree replaces files and does not follow symlinks.
     put(&node, &to, &packed).await.unwrap();
     assert_eq!(fs::read_dir(&back).unwrap().count(), 5, "no temporary file is left");
 }
@@ -132,7 +132,7 @@ async fn hostile_tars_are_refused_and_leave_nothing_outside() {
         ("through a link", tar(&[("a", Symlink, Some(".."), b""), ("a/outside/evil", Directory, None, b"")])),
         ("through a link", tar(&[("found/evil", Regular, None, b"x")])),
         ("link that leads out", tar(&[("h", Link, Some("../outside/file"), b"")])),
-        // An absolute name means the directory, in which there is none of the host's.
+        // An absolute link target is resolved inside the target directory, where the host's file does not exist.
         ("file that is not there", tar(&[("h", Link, Some(out_file), b"")])),
         ("through a link", tar(&[("l", Symlink, Some(out), b""), ("h", Link, Some("l/file"), b"")])),
         ("device", tar(&[("d", EntryType::Char, None, b"")])),
@@ -163,7 +163,7 @@ async fn hostile_tars_are_refused_and_leave_nothing_outside() {
     put(&node, &target, &tar(&[(&absolute, Regular, None, b"x")])).await.unwrap();
     assert_eq!(fs::read_to_string(target.join(&absolute[1..])).unwrap(), "x");
     assert!(!outside.join("evil").exists());
-    // Replacing a link writes the link, not what it points to.
+    // Replacing a symlink replaces the link itself, not its target.
     let target = root.join("replace");
     fs::create_dir(&target).unwrap();
     symlink(out_file, target.join("l")).unwrap();
@@ -226,7 +226,7 @@ async fn a_failing_sender_gets_an_error_and_leaves_no_half_file() {
     let mut failing = Failing(io::Cursor::new(whole[..500_000].to_vec()));
     let error = node.client.put_files(target.to_str().unwrap(), &mut failing).await.unwrap_err();
     assert!(matches!(error, ClientError::Local { .. }), "{error:?}");
-    eventually_async("the temporary file is gone", || fs::read_dir(&target).unwrap().count() == 0).await;
+    eventually_async("the temporary file is removed", || fs::read_dir(&target).unwrap().count() == 0).await;
 }
 
 #[tokio::test]
@@ -259,5 +259,5 @@ async fn a_reader_that_leaves_frees_the_transfer() {
         }
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
-    panic!("the transfers are still taken");
+    panic!("the transfer slots were not released");
 }

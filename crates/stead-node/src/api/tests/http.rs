@@ -1,4 +1,4 @@
-//! Requests that Stead's client never sends.
+//! Tests malformed requests that Stead's client never sends.
 
 use super::{Node, name, node};
 use bytes::BytesMut;
@@ -25,16 +25,16 @@ async fn connect(node: &Node) -> TlsStream<TcpStream> {
     connector.connect(tls::server_name(&name("n1")).unwrap(), tcp).await.unwrap()
 }
 
-/// The answer to raw bytes.
+/// Sends raw bytes and returns the complete response.
 pub async fn whole(node: &Node, request: &[u8]) -> String {
     let mut stream = connect(node).await;
     let _ = stream.write_all(request).await;
     let mut answer = Vec::new();
-    let _ = timeout(Duration::from_secs(60), stream.read_to_end(&mut answer)).await.expect("an answer");
+    let _ = timeout(Duration::from_secs(60), stream.read_to_end(&mut answer)).await.expect("a response arrives in time");
     String::from_utf8(answer).unwrap()
 }
 
-/// Status and body of the answer to raw bytes.
+/// Sends raw bytes and returns the response's status and body.
 async fn raw(node: &Node, request: &[u8]) -> (u16, String) {
     let answer = whole(node, request).await;
     let status = answer.split(' ').nth(1).map_or(0, |s| s.parse().unwrap());
@@ -148,6 +148,6 @@ async fn garbage_after_the_request_ends_the_command() {
         let pid = rustix::process::Pid::from_raw(std::str::from_utf8(&pid).unwrap().trim().parse().unwrap())
             .unwrap();
         stream.write_all(garbage).await.unwrap();
-        eventually_async("the command is gone", || rustix::process::test_kill_process(pid).is_err()).await;
+        eventually_async("the command has exited", || rustix::process::test_kill_process(pid).is_err()).await;
     }
 }

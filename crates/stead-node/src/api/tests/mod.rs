@@ -1,4 +1,4 @@
-//! The real server and the real client over loopback, with certificates of a real CA.
+//! Tests the real server with the real client over loopback, using certificates from a real CA.
 
 mod exec;
 mod files;
@@ -59,7 +59,7 @@ pub async fn node() -> Node {
     Node { ca, address, handle, client, dir }
 }
 
-/// Serves with this identity.
+/// Starts a server with the given TLS identity.
 pub async fn serve_as(identity: Identity) -> (SocketAddr, Handle, tempfile::TempDir) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -76,11 +76,11 @@ pub async fn serve_as(identity: Identity) -> (SocketAddr, Handle, tempfile::Temp
     (address, handle, dir)
 }
 
-/// The HTTP status of an error.
+/// Returns the HTTP status of an error response.
 pub fn code(error: &ClientError) -> u16 {
     match error {
         ClientError::Status { code, .. } => *code,
-        other => panic!("no answer: {other:?}"),
+        other => panic!("expected an HTTP error, got {other:?}"),
     }
 }
 
@@ -154,7 +154,7 @@ async fn a_restarted_node_is_found_again() {
     let spec_json = NodeSpec::from_json("t", r#"{"schema":1,"cluster":"demo","name":"n1"}"#).unwrap();
     let mut listener = Some(listener);
     for boot in ["first", "second"] {
-        // With its own runtime, the connections end too.
+        // Use a separate runtime, so that dropping it also closes the server's connections.
         let (spec, node, taken) = (spec.clone(), spec_json.clone(), listener.take());
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let server = std::thread::spawn(move || {
@@ -221,7 +221,7 @@ async fn a_node_without_engine_says_so() {
 
 #[tokio::test]
 async fn a_late_address_is_waited_for_and_a_taken_port_is_an_error() {
-    // TEST-NET-3: assigned to no host.
+    // This address is in TEST-NET-3, so no host has it.
     let late = super::bind("203.0.113.254:8484".parse().unwrap());
     assert!(tokio::time::timeout(Duration::from_millis(300), late).await.is_err());
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,4 +1,4 @@
-//! Agents and clients of other versions of the protocol.
+//! Tests compatibility between agents and clients with different protocol versions.
 
 use super::{ca, client, name, node};
 use bytes::BytesMut;
@@ -22,7 +22,7 @@ use tokio_rustls::TlsAcceptor;
 /// The requests that a scripted agent has received, each as its path followed by its body.
 type Received = Arc<Mutex<Vec<String>>>;
 
-/// An agent of another version, with real TLS. It gives these answers in order, and closes the connection after each.
+/// Starts a fake agent with real TLS. It sends the given responses in order, one per connection.
 async fn scripted_agent(answers: Vec<Vec<u8>>) -> (stead_agent::Client, Received) {
     let (ca, now) = (ca(), OffsetDateTime::now_utc());
     let identity = ca.issue_node(&name("n1"), &[], now).unwrap();
@@ -59,7 +59,7 @@ fn http(status: &str, headers: &str, body: &str) -> Vec<u8> {
         .into()
 }
 
-/// A status from before agents sent their protocol version.
+/// A status response from a protocol 1 agent, which sends no version header.
 const FIRST_STATUS: &str = r#"{"name":"n1","cluster":"demo","phase":"running","boot_id":"b","uptime_ms":1,"timeline":[{"at_ms":0,
     "event":"init began"}],"services":[],"disks":[],"warnings":[],"addresses":[],"kernel":"6","agent_rss_bytes":1,"version":"0.1.0"}"#;
 
@@ -83,7 +83,8 @@ async fn a_route_that_a_protocol_1_agent_lacks_is_reported_as_unsupported() {
     assert_eq!(super::code(&agent.get_files_stream("/x").await.unwrap_err()), 404);
 }
 
-/// Asks a protocol 1 agent, whose engine's database has these rows, to remove n2. Returns the removals that it received.
+/// Sends a request to remove n2 to a protocol 1 agent whose engine database contains `rows`. Returns the removal
+/// requests that the agent received.
 async fn remove(rows: &str, force: bool, stays: bool) -> (Result<(), ClientError>, Vec<String>) {
     let mut exec = BytesMut::from(
         "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: stead-exec\r\n\r\n",

@@ -29,7 +29,7 @@ async fn strangers_are_refused() {
     client(&good, node.address).status().await.unwrap();
 
     let foreign = ca();
-    // The stranger trusts our CA, but its certificate is from another one with the same name.
+    // This client trusts the cluster's CA, but its certificate comes from another CA with the same name.
     let stranger = Identity { ca_pem: good.ca_pem.clone(), ..foreign.issue_client("good", now()).unwrap() };
     refused(&node, stranger, "a client of another cluster's CA").await;
 
@@ -55,7 +55,7 @@ fn time_of_leaf() -> Duration {
 async fn without_a_certificate_there_is_no_answer() {
     let node = node().await;
     let identity = node.ca.issue_client("x", now()).unwrap();
-    // The client's own configuration without its certificate.
+    // Use the normal client configuration, minus the certificate.
     let mut config = (*tls::client_config(&identity).unwrap()).clone();
     config.client_auth_cert_resolver = Arc::new(NoCertificate);
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
@@ -89,7 +89,7 @@ async fn plain_http_gets_no_answer() {
     let mut tcp = TcpStream::connect(node.address).await.unwrap();
     tcp.write_all(b"GET /v1/status HTTP/1.1\r\nhost: n1\r\n\r\n").await.unwrap();
     let mut answer = Vec::new();
-    // The end or a reset, preceded at most by a TLS alert (record type 21).
+    // Expect EOF or a reset, possibly after a TLS alert (record type 21).
     let _ = timeout(Duration::from_secs(60), tcp.read_to_end(&mut answer)).await.unwrap();
     assert!(answer.is_empty() || answer[0] == 21, "{answer:?}");
     node.client.status().await.unwrap();
@@ -105,7 +105,7 @@ async fn silent_strangers_are_dropped_and_do_not_lock_clients_out() {
     node.client.status().await.unwrap();
     for stranger in &mut silent {
         let end =
-            timeout(Duration::from_secs(60), stranger.read(&mut [0; 1])).await.expect("dropped in time");
+            timeout(Duration::from_secs(60), stranger.read(&mut [0; 1])).await.expect("the connection is closed in time");
         assert_eq!(end.unwrap_or(0), 0);
     }
 }
@@ -144,11 +144,11 @@ async fn a_ca_kept_as_pem_still_issues_for_its_cluster() {
     let again = serve_as(kept.issue_node(&name("n1"), &["127.0.0.1".parse().unwrap()], now()).unwrap()).await;
     client(&node.ca.issue_client("x", now()).unwrap(), again.0).status().await.unwrap();
     let foreign = ca();
-    assert!(ClusterCa::from_pem(&cluster, "nonsense", &foreign.key_pem()).is_err());
-    assert!(ClusterCa::from_pem(&cluster, node.ca.certificate_pem(), "nonsense").is_err());
+    assert!(ClusterCa::from_pem(&cluster, "garbage", &foreign.key_pem()).is_err());
+    assert!(ClusterCa::from_pem(&cluster, node.ca.certificate_pem(), "garbage").is_err());
     assert!(
         ClusterCa::from_pem(&cluster, node.ca.certificate_pem(), &foreign.key_pem()).is_err(),
-        "a key that is not the certificate's"
+        "the key does not match the certificate"
     );
 }
 
@@ -161,7 +161,7 @@ async fn a_silent_address_is_unreachable_not_untrusted() {
     let error = client(&identity, address).status().await.unwrap_err();
     assert!(error.is_unreachable(), "{error:?}");
     assert_eq!(error.to_string(), format!("cannot read status on n1: it does not answer at {address}"));
-    // Listens, but says nothing.
+    // This listener accepts connections but never responds.
     let mute = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let timeouts =
         stead_agent::Timeouts { connect: Duration::from_millis(200), ..stead_agent::Timeouts::default() };

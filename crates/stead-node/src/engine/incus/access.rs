@@ -1,13 +1,11 @@
-//! Access for the stock client (`incus`, `lxc`): trust in its certificate, and a configuration with one remote.
+//! Grants the stock `incus` or `lxc` client access to the engine.
 
 use super::{IncusError, engine};
 use stead_incus::{Client, tls};
 use stead_model::agent::{Access, AccessRequest};
 
-/// Makes the engine trust the client's certificate, if it does not yet, and returns how the client finds the engine.
-///
-/// # Errors
-/// The certificate is invalid, or the engine refuses or does not answer.
+/// Adds the client's certificate to the engine's trust store if needed, and returns a client configuration with one
+/// remote.
 pub async fn give(client: &Client, request: &AccessRequest) -> Result<Access, IncusError> {
     let der = tls::certificate_from_pem(&request.certificate_pem)
         .map_err(engine("read the client's certificate"))?;

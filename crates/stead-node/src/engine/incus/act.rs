@@ -1,4 +1,4 @@
-//! Observes an engine and executes steps on it. Makes no choices: `plan` does.
+//! Observes an engine's state and applies plan steps to it. All decisions are made in `plan`.
 
 use super::{
     disk::{self, Content, Disk},
@@ -26,59 +26,45 @@ use stead_incus::{
     types::Server,
 };
 
-/// Time limit for a member's TLS handshake; a running member answers in milliseconds.
+/// Timeout for a TLS handshake with a member, which normally takes milliseconds.
 const HANDSHAKE: Duration = Duration::from_secs(3);
-/// Pause between looks for a new filesystem: mkfs takes tens of milliseconds; the engine looks for the link right after
-/// it, then only every 500 ms.
+/// Poll interval for a new filesystem. mkfs takes tens of milliseconds, and the engine checks for the by-uuid link
+/// immediately afterwards, then only every 500 ms.
 const LINK_POLL: Duration = Duration::from_millis(3);
 
-/// A step or an observation failed.
+/// Observing the engine or applying a step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ActError {
-    /// A request to the engine failed.
     #[error(transparent)]
     Engine(#[from] Error),
-    /// An operation on the storage disk failed.
     #[error("cannot {action} storage disk {device}")]
     Disk {
-        /// What was tried.
         action: &'static str,
-        /// On what.
         device: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
-    /// The remains of a pool cannot be removed.
-    #[error("cannot remove the remains of the storage pool in {path}")]
+    #[error("cannot remove the leftover storage pool in {path}")]
     Leftover {
-        /// Its directory.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
-    /// No member in the token can be reached.
-    #[error("none of the members that the token names ({addresses}) can be reached")]
+    #[error("cannot reach any member listed in the join token ({addresses})")]
     Unreachable {
-        /// The addresses.
         addresses: String,
-        /// The error of the last one.
+        /// The error from the last attempt.
         #[source]
         source: Option<Error>,
     },
-    /// Another server answers at a member's address.
-    #[error("the certificate of {address} is not that of the cluster in the token")]
+    /// A server that is not part of the cluster responds at a member's address.
+    #[error("the certificate of {address} does not match the cluster fingerprint in the join token")]
     Stranger {
-        /// The address.
         address: String,
     },
 }
 
-/// Observes everything that plans need. `device` is the storage disk's, `directory` the engine's.
-///
-/// # Errors
-/// The engine does not answer, or the disk cannot be read.
+/// Collects the state that planning needs. `device` is the storage disk and `directory` the engine's state directory.
 pub async fn observe(
     client: &Client,
     server: &Server,
@@ -122,14 +108,14 @@ pub async fn observe(
     })
 }
 
-/// Contents of the storage disk and of the engine's directory.
+/// The contents of the storage disk and the engine's pool directory.
 struct Storage {
     disk: Option<Disk>,
     disk_unused: bool,
     leftovers: Vec<(PathBuf, bool)>,
 }
 
-/// Reads the disk, and mounts its pool if needed to see whether it was used. Blocks.
+/// Probes the disk, mounting its pool if needed to check whether it was ever used. Blocks on I/O.
 fn look_at_storage(
     device: Option<PathBuf>,
     directory: &Path,
@@ -146,11 +132,11 @@ fn look_at_storage(
             };
             let content = disk::probe(&device).map_err(failed("read"))?;
             if matches!(content, Content::Btrfs { .. }) && pools.is_empty() {
-                // If it is still mounted where the engine left it, it cannot be mounted read-only a second time.
+                // A pool that the engine left mounted cannot be mounted again read-only.
                 let mounted = leftovers.iter().find(|(path, _)| is_mount_point(path));
                 disk_unused = match mounted {
                     Some((_, holds_files)) => !holds_files,
-                    None => disk::is_unused_pool(&device, directory).map_err(failed("look into"))?,
+                    None => disk::is_unused_pool(&device, directory).map_err(failed("inspect"))?,
                 };
             }
             Some(Disk { device, content })
@@ -159,8 +145,8 @@ fn look_at_storage(
     Ok(Storage { disk, disk_unused, leftovers })
 }
 
-/// Directories under `storage-pools` that belong to none of the engine's pools, and whether they contain files or
-/// cannot be read.
+/// Returns the directories under `storage-pools` that belong to no known pool. The flag is true if one contains files
+/// or cannot be read.
 fn leftovers(directory: &Path, pools: &[String]) -> Vec<(PathBuf, bool)> {
     reset::entries(&directory.join("storage-pools"))
         .into_iter()
@@ -177,7 +163,7 @@ fn is_mount_point(path: &Path) -> bool {
     path.parent().is_some_and(|parent| device(path) != device(parent))
 }
 
-/// The request of a step; `None` for a step that is not one request.
+/// Returns the API request for a step, or `None` if the step is not a single request.
 fn request(step: &Step) -> Option<Request> {
     let request = match step {
         Step::WipeDisk { .. } | Step::RemoveLeftover { .. } | Step::SetConfig { .. } => return None,
@@ -204,10 +190,7 @@ fn request(step: &Step) -> Option<Request> {
     Some(request.within(OPERATION_TIMEOUT))
 }
 
-/// Executes one step.
-///
-/// # Errors
-/// Those of the engine or the disk.
+/// Applies one step.
 pub async fn apply(client: &Client, step: &Step) -> Result<(), ActError> {
     if let Step::RemoveLeftover { path } = step {
         let owned = path.clone();
@@ -233,7 +216,7 @@ pub async fn apply(client: &Client, step: &Step) -> Result<(), ActError> {
         }
     }
     if let Step::SetConfig { config } = step {
-        // With the settings that are to stay: Incus 6.0 removes them when it undoes a change that has failed.
+        // Send the unchanged settings too, because Incus 6.0 drops them when it rolls back a failed change.
         return Ok(client.change_config(|_| Some(config.clone())).await?);
     }
     if let Some(request) = request(step) {
@@ -242,8 +225,8 @@ pub async fn apply(client: &Client, step: &Step) -> Result<(), ActError> {
     Ok(())
 }
 
-/// Makes the by-uuid link of the storage disk as soon as it has a filesystem. Never ends; runs beside the step that
-/// makes the pool.
+/// Creates the storage disk's by-uuid link as soon as it has a filesystem. Never returns; run it concurrently with the
+/// step that creates the pool.
 pub async fn link_when_formatted(device: &Path, dev: &Path) -> std::convert::Infallible {
     let unwanted = Arc::new(AtomicBool::new(false));
     let _when_dropped = Flag(Arc::clone(&unwanted));
@@ -251,7 +234,7 @@ pub async fn link_when_formatted(device: &Path, dev: &Path) -> std::convert::Inf
     blocking(move || {
         while !unwanted.load(Ordering::Relaxed) {
             if let Some(uuid) = disk::btrfs_uuid(&device) {
-                // A wiped pool gets a new filesystem with another UUID: keep looking.
+                // Keep polling, because a wiped pool is reformatted with a new UUID.
                 let _ = disk::link_by_uuid(&uuid, &device, &dev);
             }
             thread::sleep(LINK_POLL);
@@ -261,7 +244,7 @@ pub async fn link_when_formatted(device: &Path, dev: &Path) -> std::convert::Inf
     future::pending().await
 }
 
-/// A flag that is set when this is dropped.
+/// Sets a flag when dropped.
 struct Flag(Arc<AtomicBool>);
 
 impl Drop for Flag {
@@ -270,11 +253,8 @@ impl Drop for Flag {
     }
 }
 
-/// Asks all members in the token at once for the cluster's certificate. Returns the address of the first that answers
-/// with the token's certificate, and the certificate as PEM.
-///
-/// # Errors
-/// None answers, or another server does.
+/// Fetches the cluster certificate from all members in the token concurrently. Returns the address and PEM certificate
+/// of the first one that matches the token's fingerprint.
 pub async fn cluster_certificate(token: &JoinToken) -> Result<(String, String), ActError> {
     let mut asked: FuturesUnordered<_> = token
         .addresses

@@ -1,8 +1,9 @@
-//! What ran when the node ended runs again. The engine sees to that itself, but it forgets an instance if it is killed just after it has
-//! stopped it (cmd/incusd/instances.go notes afterwards that it ran), and gives up after three failed starts, which happens where
-//! processors are emulated and everything is late.
+//! Restarts instances that were running when the node shut down but that the engine failed to start.
 //!
-//! Owns the file with the instances that ran, beside the engine's own state.
+//! The engine normally does this itself, with two gaps. It forgets an instance if it is killed right after stopping it
+//! (cmd/incusd/instances.go records the last state afterwards). It also gives up after three failed starts, which is
+//! common under CPU emulation. The node therefore keeps its own list of running instances in the engine's state
+//! directory.
 
 use super::{Incus, IncusError, engine};
 use crate::{blocking::blocking, chain, files};
@@ -11,13 +12,13 @@ use stead_incus::{requests::instances::StateAction, types::Instance};
 use stead_model::agent::{EngineState, EventKind};
 use tokio::time::{Instant, sleep};
 
-/// The file's name in the engine's directory.
+/// Name of the list in the engine's state directory.
 const FILE: &str = "stead-running.json";
-/// Pause between two looks. The engine starts instances in their order: it is left alone while it has started one since the last look.
+/// The engine starts instances one after another. The node only steps in after an interval without progress.
 const LOOK: Duration = Duration::from_secs(30);
-/// After this whoever does not run is left alone.
+/// Instances that are still stopped after this long are left stopped.
 const PATIENCE: Duration = Duration::from_secs(600);
-/// How long one start may take.
+/// Timeout for starting one instance.
 const START_PATIENCE: Duration = Duration::from_secs(120);
 
 /// An instance's project and name.
@@ -27,7 +28,8 @@ fn id(instance: &Instance) -> Id {
     (instance.project.clone(), instance.name.clone())
 }
 
-/// Whether an instance of this member has to run again: it stands still, though it ran, and its owner has not said otherwise.
+/// Returns whether an instance on this member was running before, is now stopped, and has no `boot.autostart` setting
+/// that overrides its last state.
 fn is_missed(instance: &Instance, member: &str, ran: &BTreeSet<Id>) -> bool {
     let own_start = instance.expanded_config.get("boot.autostart").map_or("", String::as_str);
     instance.location == member
@@ -37,18 +39,18 @@ fn is_missed(instance: &Instance, member: &str, ran: &BTreeSet<Id>) -> bool {
 }
 
 impl Incus {
-    /// Notes which instances of this member run.
+    /// Records which of this member's instances are running.
     pub(super) async fn note_running(&self, member: &str) -> Result<(), IncusError> {
         let all = self.client.instances().await.map_err(engine("list instances"))?;
         let runs = |i: &&Instance| i.location == member && i.status == "Running" && !i.ephemeral;
         let running: BTreeSet<Id> = all.iter().filter(runs).map(id).collect();
-        let text = serde_json::to_vec(&running).expect("names are JSON");
+        let text = serde_json::to_vec(&running).expect("a set of strings serializes to JSON");
         let path = self.directory.join(FILE);
         let written = blocking(move || files::replace(&path, &text)).await;
         written.map_err(|source| IncusError::Journal { directory: self.directory.clone(), source })
     }
 
-    /// Starts what ran before the node did, and has not been started by the engine.
+    /// Starts the instances that were running before the reboot and that the engine has not started.
     pub(super) async fn run_again(&self) {
         let path = self.directory.join(FILE);
         let ran: BTreeSet<Id> =
@@ -83,7 +85,7 @@ impl Incus {
         let _ = fs::remove_file(&path);
     }
 
-    /// Starts the instances of a recovered pool that were running: the daemon did not know them when it started.
+    /// Starts the previously running instances of a recovered pool, which the daemon did not know at startup.
     pub(super) async fn start_recovered(&self) {
         self.recovered.notified().await;
         let Ok((member, all)) = self.instances_here().await else { return };
@@ -106,8 +108,8 @@ impl Incus {
         self.handle.note(
             EventKind::Engine,
             match started {
-                Ok(()) => format!("engine: {name} was running before, and has been started again"),
-                Err(e) => format!("engine: {name} ran before, and does not start: {}", chain(&e)),
+                Ok(()) => format!("engine: restarted instance {name}, which was running before"),
+                Err(e) => format!("engine: cannot restart instance {name}, which was running before: {}", chain(&e)),
             },
         );
     }

@@ -1,4 +1,4 @@
-//! Brings a started daemon to be a member of a cluster, or to wait for a token; also after an interruption at any
+//! Takes a started daemon to cluster membership, or to waiting for a join token. Recovers from an interruption at any
 //! point.
 
 use super::{
@@ -23,19 +23,19 @@ use stead_model::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-/// A half-formed engine that makes no progress for this long is reset; the next attempt gets twice as long. Under
-/// emulation a daemon takes 30 s from its start to its first answer.
+/// A partially initialised engine that makes no progress for this long is reset, and the timeout doubles for the next
+/// attempt. Under emulation a daemon takes 30 s to start responding.
 const HALF_FORMED_PATIENCE: Duration = Duration::from_secs(45);
-/// How long a daemon is asked often whether it is ready.
+/// How long a starting daemon is polled at the fast interval.
 const EAGER_TIME: Duration = Duration::from_secs(2);
-/// Pause after a failure: the first and the longest.
+/// Initial and maximum backoff after a failure.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
 
 impl Incus {
     fn attached_device(&self) -> Result<Option<PathBuf>, IncusError> {
         match (&self.spec.storage_disk, self.device()) {
             (Some(serial), None) => Err(IncusError::NoDisk(serial.clone())),
-            // During a recovery the engine must not format or wipe it.
+            // During recovery the engine must not format or wipe the disk.
             (_, device) => Ok(device.filter(|_| self.recovery_source().is_none())),
         }
     }
@@ -45,9 +45,10 @@ impl Incus {
         Ok(preseed::wanted(&self.spec, source.as_deref(), readings)?)
     }
 
-    /// Notes that the first start is still to come. What an interrupted one has left is removed: the daemon may wait for ever
-    /// on a half-made database, and takes a pool for made whose disk it had not formatted yet. To be called while the daemon does
-    /// not run. Blocks.
+    /// Records a pending first start, and discards the state of an interrupted one. Otherwise the daemon can hang on a
+    /// half-created database, or treat a pool as created although its disk was never formatted.
+    ///
+    /// Call this before the daemon starts. Blocks on I/O.
     pub(super) fn begin_anew_if_cut_short(&self) -> Result<(), IncusError> {
         let journal = |source| IncusError::Journal { directory: self.directory.clone(), source };
         self.journal.note_first_start().map_err(journal)?;
@@ -64,14 +65,14 @@ impl Incus {
         Ok(())
     }
 
-    /// Whether neither the engine's directory nor the storage disk has a file of an instance, an image or a volume.
+    /// Returns whether the state directory and the storage disk hold no instance, image or volume data.
     fn has_no_data(&self) -> bool {
         let mut pools = reset::entries(&self.directory.join("storage-pools")).into_iter();
         pools.all(|pool| disk::only_directories(&pool).unwrap_or(false))
             && self.device().is_none_or(|device| disk::has_no_data(&device, &self.directory).unwrap_or(false))
     }
 
-    /// Runs until the engine is settled: a member, or waiting for a token.
+    /// Retries until the engine is a cluster member or is waiting for a join token.
     pub(super) async fn bootstrap(&self) {
         let (mut pause, mut patience) = (RETRY.0, HALF_FORMED_PATIENCE);
         let mut last = String::new();
@@ -86,7 +87,7 @@ impl Incus {
                     }
                     if e.is_final() {
                         self.set_refused(why);
-                        // Whoever removes the cause runs `up` again, which should not see the old answer.
+                        // Retry quickly, so that `up` does not see a stale error after the operator fixes the cause.
                         pause = RETRY.0;
                     } else {
                         self.set(EngineState::Failed, Some(why));
@@ -105,7 +106,7 @@ impl Incus {
         while self.is_unfinished() {
             let watch = async {
                 match self.journal.read() {
-                    // On an empty state: it may take its time, unless it dies.
+                    // A first start on empty state has no timeout, unless the daemon dies.
                     Phase::Starting => daemon::interrupted_for_good(&self.directory, *patience).await,
                     _ => daemon::comes_to_nothing(&self.directory, *patience).await,
                 }
@@ -116,12 +117,12 @@ impl Incus {
             };
             *patience *= 2;
             self.handle
-                .note(EventKind::Engine, format!("engine: it was interrupted and {what}: starting over"));
+                .note(EventKind::Engine, format!("engine: bootstrap was interrupted and the daemon {what}: starting over"));
             self.put_away().await?;
         }
         let server = self.await_api(Duration::MAX).await?;
         if server.environment.server_clustered {
-            // Once it has been a member, the watch reports whether it is online.
+            // For an established member, the status poller reports whether it is online.
             if self.is_unfinished() {
                 self.await_online(ONLINE_PATIENCE).await?;
                 if self.journal.read() == Phase::Initialising {
@@ -132,7 +133,7 @@ impl Incus {
         }
         match (self.spec.role, self.journal.read()) {
             (_, Phase::Joining) => {
-                // Its database may contain any part of a join; a fresh one takes a second.
+                // The database may hold a partial join, and creating a new one takes only a second.
                 self.handle.note(EventKind::Engine, "engine: a join was interrupted: starting over");
                 self.put_away().await?;
                 self.await_api(Duration::MAX).await?;
@@ -149,18 +150,18 @@ impl Incus {
             return self.was_removed().await;
         }
         self.write_journal(Phase::Fresh).await?;
-        self.set(EngineState::Waiting, Some("waits for a join token".into()));
+        self.set(EngineState::Waiting, Some("waiting for a join token".into()));
         Ok(())
     }
 
-    /// Whether bootstrap was begun, by the engine or by us, and has not succeeded yet.
+    /// Returns whether bootstrap has started but not yet succeeded.
     pub(super) fn is_unfinished(&self) -> bool {
         matches!(self.journal.read(), Phase::Starting | Phase::Initialising | Phase::Joining)
     }
 
-    /// Resets the engine to an untouched one; the supervisor starts it.
+    /// Resets the engine to its initial state. The supervisor then restarts the daemon.
     async fn put_away(&self) -> Result<(), IncusError> {
-        // A first node that joins was removed before, and must not form a cluster of its own now.
+        // An init node only joins after it was removed, and must not then form a separate cluster.
         let then = match (self.spec.role, self.journal.read()) {
             (EngineRole::Init, Phase::Joining) => Phase::Removed,
             _ => Phase::Starting,
@@ -169,7 +170,7 @@ impl Incus {
         self.write_journal(then).await
     }
 
-    /// Waits for the result of an interrupted bootstrap: not clustered, or a member and online.
+    /// Waits until the engine reports that it is either not clustered or an online member.
     async fn await_formed(&self) {
         let began = Instant::now();
         loop {
@@ -181,7 +182,7 @@ impl Incus {
                     return;
                 }
             }
-            // A daemon that takes longer is on a slow machine, and questions make it slower.
+            // A daemon that is still not ready is on a slow machine, where polling would slow it down further.
             let pause = if began.elapsed() < EAGER_TIME { EAGER_POLL } else { EAGER_POLL * 10 };
             sleep(pause).await;
         }
@@ -191,20 +192,20 @@ impl Incus {
         self.set(EngineState::Forming, None);
         self.take_steps(server).await?;
         if let Err(why) = self.replace_cluster_certificate().await {
-            // The cluster works with its own: only connections cost more.
+            // The engine's own certificate also works, but its TLS handshakes cost more CPU.
             self.handle.warn(format!("engine: cannot replace the cluster's certificate: {why}"));
         }
         self.await_online(ONLINE_PATIENCE).await?;
         self.joined().await
     }
 
-    /// Takes the steps that are left on the way to the first member of a cluster.
+    /// Applies the remaining steps that make this node the first member of a cluster.
     async fn take_steps(&self, server: &Server) -> Result<(), IncusError> {
         let device = self.attached_device()?;
         let wanted = self.wanted(server, device.as_deref())?;
         let observed = act::observe(&self.client, server, device.as_deref(), &self.directory)
             .await
-            .map_err(step("look at the engine"))?;
+            .map_err(step("read the engine's state"))?;
         let steps = plan::init(&wanted, self.node.as_str(), &observed)?;
         if !observed.clustered {
             self.write_journal(Phase::Initialising).await?;
@@ -223,7 +224,7 @@ impl Incus {
         Ok(())
     }
 
-    /// Replaces the certificate that the engine has made for its cluster, before others join.
+    /// Replaces the engine-generated cluster certificate with a P-256 one, before other members join.
     async fn replace_cluster_certificate(&self) -> Result<(), String> {
         let made = Certificate::make(self.node.as_str()).map_err(|e| e.to_string())?;
         let request = requests::cluster::set_certificate(&made.certificate_pem, &made.key_pem);
@@ -282,12 +283,12 @@ impl Incus {
             self.client
                 .change_config(|_| Some(own.clone()))
                 .await
-                .map_err(engine("change the member's own settings"))?;
+                .map_err(engine("apply the member-specific settings"))?;
         }
         Ok(())
     }
 
-    /// Whether an engine whose join was not answered becomes an online member.
+    /// Returns whether the engine becomes an online member although its join request got no response.
     async fn is_member_after_all(&self) -> bool {
         tokio::select! {
             () = self.await_formed() => {
@@ -297,19 +298,19 @@ impl Incus {
         }
     }
 
-    /// Removes the remains of an earlier attempt that would prevent a join.
+    /// Removes leftovers of an earlier attempt that would prevent a join.
     async fn clear_way(&self, server: &Server) -> Result<(), IncusError> {
         let device = self.attached_device()?;
         let observed = act::observe(&self.client, server, device.as_deref(), &self.directory)
             .await
-            .map_err(step("look at the engine"))?;
+            .map_err(step("read the engine's state"))?;
         for s in plan::before_join(&observed)? {
             act::apply(&self.client, &s).await.map_err(step(action_of(&s)))?;
         }
         Ok(())
     }
 
-    /// Does `work`, and makes the storage disk's link meanwhile, as soon as possible.
+    /// Runs `work` while creating the storage disk's by-uuid link as soon as possible.
     async fn beside_linking<T>(&self, device: Option<&Path>, work: impl Future<Output = T>) -> T {
         match device {
             None => work.await,
@@ -320,7 +321,7 @@ impl Incus {
         }
     }
 
-    /// Waits until the API answers; returns the server's description.
+    /// Waits until the API responds, and returns the server's description.
     pub(super) async fn await_api(&self, patience: Duration) -> Result<Server, IncusError> {
         let begun = Instant::now();
         loop {
@@ -333,7 +334,7 @@ impl Incus {
                     return Err(IncusError::Engine { action: "wait for the engine's API", source: e });
                 }
                 Err(Error::Timeout { .. }) if self.journal.read() == Phase::Member => {
-                    self.set(EngineState::Offline, Some("the engine does not answer: no quorum?".into()));
+                    self.set(EngineState::Offline, Some("the engine is not responding; the cluster may have lost quorum".into()));
                 }
                 Err(_) => {}
             }
@@ -349,18 +350,18 @@ impl Incus {
         };
         timeout(patience, wait)
             .await
-            .map_err(|_| IncusError::Patience { what: "coming online in the cluster", after: patience })
+            .map_err(|_| IncusError::Patience { what: "the member to come online", after: patience })
     }
 }
 
-/// State of this server after a failed join.
+/// The state of this server after a failed join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Left {
-    /// Unchanged: the request or the trust was refused.
+    /// The join was rejected before anything changed.
     Untouched,
-    /// Unknown: the join was not answered.
+    /// The join request got no response.
     Unknown,
-    /// Changed, but not a member.
+    /// The server was modified but is not a member.
     HalfFormed,
 }
 
@@ -384,18 +385,18 @@ fn action_of(step: &plan::Step) -> &'static str {
     use plan::Step;
     match step {
         Step::SetConfig { .. } => "change the server's settings",
-        Step::RemoveLeftover { .. } => "remove the remains of a storage pool",
+        Step::RemoveLeftover { .. } => "remove a leftover storage pool",
         Step::WipeDisk { .. } => "wipe the unused pool from the storage disk",
-        Step::CreatePool { .. } => "make the storage pool",
-        Step::PatchPool { .. } => "change the storage pool",
+        Step::CreatePool { .. } => "create the storage pool",
+        Step::PatchPool { .. } => "update the storage pool",
         Step::DeletePool { .. } => "delete the storage pool of an earlier attempt",
-        Step::CreateNetwork { .. } => "make the network",
-        Step::PatchNetwork { .. } => "change the network",
+        Step::CreateNetwork { .. } => "create the network",
+        Step::PatchNetwork { .. } => "update the network",
         Step::DeleteNetwork { .. } => "delete the network of an earlier attempt",
-        Step::CreateProject { .. } => "make the project",
-        Step::PatchProject { .. } => "change the project",
-        Step::CreateProfile { .. } => "make the profile",
-        Step::PatchProfile { .. } => "change the profile",
+        Step::CreateProject { .. } => "create the project",
+        Step::PatchProject { .. } => "update the project",
+        Step::CreateProfile { .. } => "create the profile",
+        Step::PatchProfile { .. } => "update the profile",
         Step::Bootstrap { .. } => "form the cluster",
     }
 }

@@ -1,7 +1,7 @@
-//! Certificates for an engine, with keys on the curve P-256.
+//! Generates P-256 server certificates for the engine.
 //!
-//! The engines' own are on P-384, for which they have no fast arithmetic: in a cluster, where each member connects to every
-//! other one, a seventh of all computing was theirs. An engine uses what it finds.
+//! By default the engines generate P-384 keys, which they handle slowly: in a cluster, where every member connects to
+//! every other, that took a seventh of all CPU time. An engine uses an existing certificate if it finds one.
 
 use crate::files;
 use rcgen::{
@@ -10,17 +10,15 @@ use rcgen::{
 };
 use std::{io, path::Path};
 
-/// A certificate that signs itself, and its key, as PEM.
+/// A self-signed certificate and its key, in PEM format.
 pub(super) struct Certificate {
     pub(super) certificate_pem: String,
     pub(super) key_pem: String,
 }
 
 impl Certificate {
-    /// Makes one for a server with this name. It is valid at any time: engines trust each other's by their digests.
-    ///
-    /// # Errors
-    /// The random source failed, or the name cannot stand in a certificate.
+    /// Generates a certificate for the server `name`. It never expires, because engines trust each other by
+    /// fingerprint.
     pub(super) fn make(name: &str) -> Result<Self, rcgen::Error> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::new([name.to_owned()])?;
@@ -33,17 +31,14 @@ impl Certificate {
     }
 }
 
-/// Gives a server that has no certificate one, in its directory. To be called before its first start.
-///
-/// # Errors
-/// It cannot be made, or a file cannot be written.
+/// Writes a server certificate to the engine's directory unless one exists. Call this before the first start.
 pub(super) fn ensure(directory: &Path, name: &str) -> io::Result<()> {
     let certificate = directory.join("server.crt");
     if certificate.exists() || !directory.is_dir() {
         return Ok(());
     }
     let made = Certificate::make(name).map_err(io::Error::other)?;
-    // The certificate last: without it, both are made anew.
+    // Write the certificate last, so that both files are regenerated after an interruption.
     files::replace(&directory.join("server.key"), made.key_pem.as_bytes())?;
     files::replace(&certificate, made.certificate_pem.as_bytes())
 }
@@ -62,7 +57,7 @@ mod tests {
             let certificate = CertificateDer::from_pem_slice(made.certificate_pem.as_bytes()).unwrap();
             let key = PrivateKeyDer::from_pem_slice(made.key_pem.as_bytes()).unwrap();
             let provider = rustls::crypto::ring::default_provider();
-            // Refuses a key that is not the certificate's.
+            // This fails if the key does not match the certificate.
             rustls::sign::CertifiedKey::from_der(vec![certificate.clone()], key, &provider).unwrap();
             let mut roots = rustls::RootCertStore::empty();
             roots.add(certificate.clone()).unwrap();

@@ -1,4 +1,4 @@
-//! A member's actions on the cluster on behalf of others: clearing the way for one that joins again, removing one.
+//! Manages other cluster members: removes them, restores them, and cleans up before one rejoins.
 
 use super::{IncusError, chain, engine, leave};
 use std::{net::SocketAddr, time::Duration};
@@ -14,44 +14,43 @@ use stead_incus::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Time limit for probing a member; a running one shows its certificate in milliseconds.
+/// Timeout for probing a member. A running member completes the TLS handshake in milliseconds.
 const PROBE: Duration = Duration::from_secs(2);
-/// State of a member that was accepted but has not finished joining (`nodes.state` in both engines' schema).
+/// The `nodes.state` value, in both engines, of a member that was accepted but has not finished joining.
 const PENDING: u8 = 1;
 
-/// On an instance that runs elsewhere while its member is restored: it is to run there, too.
+/// Config key that marks a running instance during a restore, so that it is started again on its original member.
 const RETURNS: &str = "user.stead.returns";
-/// A heartbeat this young comes from a member that is there: the next one follows before it counts as offline, 20 s after its last.
+/// A heartbeat younger than this shows that the member is up: the next one is due before the 20 s offline threshold.
 const FRESH_MS: u64 = 10_000;
-/// Heartbeats come every ten seconds.
+/// How long to wait for a heartbeat. They are sent every ten seconds.
 const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(60);
 const HEARTBEAT_PAUSE: Duration = Duration::from_millis(500);
 
-/// A member as the cluster file knows it.
+/// Identifies a member by the name and address in the cluster file.
 #[derive(Debug, Clone, Copy)]
 pub struct Who<'a> {
-    /// The node's name, which is the member's unless somebody renamed it in the engine.
+    /// The node's name, which is also the member's unless it was renamed in the engine.
     pub name: &'a str,
-    /// Where its engine answers.
+    /// The address of the member's API.
     pub address: Option<SocketAddr>,
 }
 
-/// How a member is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Removal {
-    /// Its instances are moved to others first.
+    /// Move the member's instances to other members first.
     Evacuate,
-    /// It need not answer, but must have no instances.
+    /// The member may be offline, but must have no instances.
     IfUnused,
-    /// With whatever it has.
+    /// Remove the member along with its instances.
     Force,
 }
 
 impl Who<'_> {
-    /// Finds it: by its address, which an engine cannot change by itself, else by its name.
+    /// Finds the member by address, which never changes on its own, or else by name.
     fn among(self, members: Vec<Member>) -> Option<Member> {
         let at = self.address.and_then(|address| members.iter().position(|m| is_at(m, address)));
-        // A member of its name that answers elsewhere is another one, which somebody renamed.
+        // A member with this name at another address is a different member that was renamed.
         let is_named =
             |m: &Member| m.server_name == self.name && (self.address.is_none() || address_of(m).is_none());
         let at = at.or_else(|| members.iter().position(is_named))?;
@@ -59,21 +58,21 @@ impl Who<'_> {
     }
 }
 
-/// Whether a member answers at this address.
+/// Returns whether the member's URL has this address.
 pub fn is_at(member: &Member, address: SocketAddr) -> bool {
     address_of(member) == Some(address)
 }
 
-/// Where a member answers; `None` when the engine names a host instead of an address.
+/// Returns the member's address, or `None` if its URL has a host name.
 fn address_of(member: &Member) -> Option<SocketAddr> {
     member.url.trim_start_matches("https://").parse().ok()
 }
 
-/// Removes the remains of an interrupted join from the cluster: a pending member, which the API does not show, or an
-/// empty member that does not answer as one. With `is_lost` it need not be empty.
+/// Removes what an earlier join left in the cluster: a pending member, which the API hides, or an unresponsive member
+/// without instances. With `is_lost`, an unresponsive member is removed even if it has instances.
 ///
 /// # Errors
-/// The member exists and is alive or not empty.
+/// Fails if the member is alive, or still has instances.
 pub async fn make_way(client: &Client, who: Who<'_>, is_lost: bool) -> Result<(), IncusError> {
     unpend(client, who.name).await?;
     let Some(member) = who.among(members(client).await?) else { return Ok(()) };
@@ -85,15 +84,14 @@ pub async fn make_way(client: &Client, who: Who<'_>, is_lost: bool) -> Result<()
         return Err(IncusError::StaleMember { member: name.to_owned(), holds });
     }
     remove_now(client, name, true).await?;
-    // The member is gone, also when another one that is offline holds an instance that still remembers it.
+    // Ignore errors: the member is removed, even if an instance on an offline member still refers to it.
     let _ = leave::forget(client, name).await;
     Ok(())
 }
 
-/// Moves the instances of a member that leaves for good to others. Succeeds if it does not exist.
+/// Moves all instances off a member that is leaving permanently. Succeeds if the member does not exist.
 ///
-/// # Errors
-/// It holds what cannot be moved, which is found before any instance is stopped; or the engine's.
+/// Anything that cannot be moved is reported before any instance is stopped.
 pub async fn empty(client: &Client, who: Who<'_>) -> Result<(), IncusError> {
     let members = members(client).await?;
     match who.among(members.clone()) {
@@ -103,9 +101,6 @@ pub async fn empty(client: &Client, who: Who<'_>) -> Result<(), IncusError> {
 }
 
 /// Removes a member. Succeeds if it does not exist.
-///
-/// # Errors
-/// As of [`empty`]; or it does not answer and has instances.
 pub async fn remove(client: &Client, who: Who<'_>, how: Removal) -> Result<(), IncusError> {
     unpend(client, who.name).await?;
     let members = members(client).await?;
@@ -122,12 +117,12 @@ pub async fn remove(client: &Client, who: Who<'_>, how: Removal) -> Result<(), I
         Removal::Force => {}
     }
     remove_now(client, name, how != Removal::Evacuate).await?;
-    // The member is gone, also when another one that is offline holds an instance that still remembers it.
+    // Ignore errors: the member is removed, even if an instance on an offline member still refers to it.
     let _ = leave::forget(client, name).await;
     Ok(())
 }
 
-/// The instances that the cluster's database has on a member. The API would ask the member, which need not answer.
+/// Lists a member's instances from the cluster database. The API would contact the member, which may be offline.
 async fn instances_on(client: &Client, member: &str) -> Result<Vec<String>, IncusError> {
     let question = requests::server::sql(
         "global",
@@ -137,22 +132,19 @@ async fn instances_on(client: &Client, member: &str) -> Result<Vec<String>, Incu
         ),
     );
     let answer = patiently(|| client.fetch::<serde_json::Value>(&question)).await;
-    let answer = answer.map_err(engine("look for instances of the member"))?;
+    let answer = answer.map_err(engine("list the member's instances"))?;
     let rows = answer.pointer("/Results/0/rows").and_then(|r| r.as_array()).into_iter().flatten();
     Ok(rows.filter_map(|row| Some(row.get(0)?.as_str()?.to_owned())).collect())
 }
 
-/// Restores an evacuated member, and starts those of its instances that ran elsewhere and were stopped on their way back. Does nothing if
-/// it does not exist; may be asked again when it was interrupted.
-///
-/// # Errors
-/// The engine's.
+/// Restores an evacuated member and restarts the instances that were stopped to move them back. Does nothing if the
+/// member does not exist, and can be repeated after an interruption.
 pub async fn restore(client: &Client, who: Who<'_>) -> Result<(), IncusError> {
     let Some(member) = who.among(members(client).await?) else { return Ok(()) };
     let name = member.server_name.as_str();
     let comes_from_here = |i: &Instance| i.config.get(leave::ORIGIN).is_some_and(|origin| origin == name);
     if member.status == "Evacuated" {
-        // An engine stops an instance, and then finds that it cannot move it: that it ran has to be known afterwards.
+        // The engine may stop an instance and then fail to move it, so record first that it was running.
         for instance in instances(client).await? {
             if comes_from_here(&instance) && instance.status == "Running" {
                 mark(client, &instance, "true").await?;
@@ -166,7 +158,7 @@ pub async fn restore(client: &Client, who: Who<'_>) -> Result<(), IncusError> {
     for instance in instances(client).await?.into_iter().filter(returning) {
         if instance.status == "Stopped" {
             if instance.location != name {
-                // The engine stopped it and left it there. It runs, at least, if it cannot be moved now either.
+                // The engine stopped the instance without moving it. If this move fails too, start it where it is.
                 let _ = client.move_instance(&instance.project, &instance.name, &Move::to(name)).await;
             }
             let started = client.set_instance_state(
@@ -175,22 +167,22 @@ pub async fn restore(client: &Client, who: Who<'_>) -> Result<(), IncusError> {
                 StateAction::Start,
                 Duration::ZERO,
             );
-            started.await.map_err(engine("start an instance that is back"))?;
+            started.await.map_err(engine("start a restored instance"))?;
         }
         mark(client, &instance, "").await?;
     }
     Ok(())
 }
 
-/// Notes that an instance runs and is about to return, or that it has.
+/// Sets or, with an empty value, clears [`RETURNING_KEY`] on an instance.
 async fn mark(client: &Client, instance: &Instance, value: &str) -> Result<(), IncusError> {
     let config = Config::from([(RETURNS.to_owned(), value.to_owned())]);
     let devices = Devices::new();
     let marked = client.patch_instance(&instance.project, &instance.name, &config, &devices);
-    marked.await.map_err(engine("note that an instance returns"))
+    marked.await.map_err(engine("mark an instance for restore"))
 }
 
-/// Waits until the cluster has heard from a member that may just have been started: before, nothing can be moved there.
+/// Waits for a fresh heartbeat from a member that may have just started. Until then, nothing can be moved to it.
 async fn wait_for_heartbeat(client: &Client, name: &str) {
     let deadline = Instant::now() + HEARTBEAT_PATIENCE;
     while Instant::now() < deadline {
@@ -213,10 +205,10 @@ async fn remove_now(client: &Client, name: &str, force: bool) -> Result<(), Incu
     }
 }
 
-/// Turns a pending member into an ordinary one and removes it. The API neither shows nor removes pending members, and
-/// refuses their names and addresses to others.
+/// Removes a pending member by first clearing its pending state in the database. The API neither lists nor removes
+/// pending members, yet their names and addresses stay reserved.
 async fn unpend(client: &Client, name: &str) -> Result<(), IncusError> {
-    let failed = || engine("look for a half-joined member");
+    let failed = || engine("check for a partially joined member");
     let question = requests::server::sql(
         "global",
         &format!("SELECT name FROM nodes WHERE state={PENDING} AND name='{}'", quoted(name)),
@@ -234,10 +226,10 @@ async fn unpend(client: &Client, name: &str) -> Result<(), IncusError> {
     remove_now(client, name, true).await
 }
 
-/// What an engine says that can answer in a moment: another writer holds its database, or it has just been started.
+/// Messages of transient errors: another writer holds the database, or the daemon has just started.
 const IN_A_MOMENT: [&str; 2] = ["database is locked", "isn't ready yet"];
 
-/// Retries what the engine does not wait for itself.
+/// Retries a request for up to five seconds while it fails with a transient error.
 pub async fn patiently<T, A: Future<Output = Result<T, Error>>>(ask: impl Fn() -> A) -> Result<T, Error> {
     const TRIES: u32 = 20;
     const PAUSE: Duration = Duration::from_millis(250);
@@ -262,32 +254,30 @@ fn quoted(text: &str) -> String {
     text.replace('\'', "''")
 }
 
-/// Evidence that a member is alive, if any: it shows the cluster's certificate, or it cannot be asked and the cluster
-/// considers it online. A broken connection is retried: a daemon that was just killed accepts some and answers none.
-///
-/// # Errors
-/// This member does not answer.
+/// Returns evidence that a member is alive, if any: it presents the cluster certificate, or it is unreachable but the
+/// cluster considers it online. Broken connections are retried, because a daemon that was just killed can accept
+/// connections without responding.
 async fn sign_of_life(client: &Client, member: &Member) -> Result<Option<String>, IncusError> {
     let address = member.url.trim_start_matches("https://");
-    let server = patiently(|| client.server()).await.map_err(engine("look at this member"))?.value;
+    let server = patiently(|| client.server()).await.map_err(engine("read this member's server info"))?.value;
     let begun = Instant::now();
     loop {
         match tls::fetch_certificate(address, PROBE).await {
             Ok(der) => {
                 let of_cluster = tls::fingerprint(&der) == server.environment.certificate_fingerprint;
-                return Ok(of_cluster.then(|| "answers with the cluster's certificate".to_owned()));
+                return Ok(of_cluster.then(|| "responds with the cluster's certificate".to_owned()));
             }
             Err(Error::Connect { source, .. }) if source.kind() == std::io::ErrorKind::ConnectionRefused => {
                 return Ok(None);
             }
             Err(_) if begun.elapsed() < PROBE => sleep(PROBE / 40).await,
             Err(_) if member.status == "Offline" => return Ok(None),
-            Err(e) => return Ok(Some(format!("counts as online ({})", chain(&e)))),
+            Err(e) => return Ok(Some(format!("the cluster considers it online ({})", chain(&e)))),
         }
     }
 }
 
-/// Description of the member's contents, if any.
+/// Describes the first instance on the member, if it has any.
 async fn holds(client: &Client, name: &str) -> Result<Option<String>, IncusError> {
     let instances = client.instances().await.map_err(engine("list instances"))?;
     Ok(instances.into_iter().find(|i| i.location == name).map(|i| format!("instance {}", i.name)))
@@ -307,7 +297,7 @@ mod tests {
         let all = || {
             vec![
                 member("node1", "https://10.0.0.2:8443"),
-                // Their names were exchanged.
+                // These two members have swapped names.
                 member("node3", "https://10.0.0.3:8443"),
                 member("node2", "https://[fd00::4]:8443"),
                 member("other", "https://somewhere:8443"),
@@ -322,7 +312,7 @@ mod tests {
         assert_eq!(found("node1", None).as_deref(), Some("node1"));
         assert_eq!(found("other", Some("10.0.0.9:8443")).as_deref(), Some("other"));
         assert_eq!(found("gone", Some("10.0.0.9:8443")), None);
-        // Somebody gave another member this name.
+        // Another member was renamed to this name.
         assert_eq!(found("node1", Some("10.0.0.9:8443")), None);
     }
 

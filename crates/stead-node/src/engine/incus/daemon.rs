@@ -1,5 +1,5 @@
-//! The engine's daemon as a process: which one it is, whether it runs, whether it dies at every start. A starting
-//! daemon does not listen yet, so it is identified by its executable and its state directory.
+//! Finds the engine's daemon process and detects crash loops. A starting daemon does not listen yet, so it is
+//! identified by its executable and state directory.
 
 use crate::blocking::blocking;
 use rustix::process::{Pid, Signal, kill_process};
@@ -14,32 +14,32 @@ use std::{
 use stead_model::EngineFacts;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a killed process is waited for: it ends within milliseconds, unless it hangs in the kernel on a dead disk.
+/// How long to wait for a killed process. It exits within milliseconds unless it is stuck in the kernel on a dead disk.
 const DEATH: Duration = Duration::from_secs(10);
-/// After this many starts without an answer, each ended by the daemon itself, it will not succeed.
+/// Number of exits without an API response that counts as a crash loop.
 const DEATHS: usize = 3;
-/// Pause between two looks: far below the shortest pause between two starts, so that none is missed.
+/// Well below the shortest restart delay, so that no restart is missed.
 const LOOK: Duration = Duration::from_millis(25);
 
-/// Name of a process' executable; `None` while it is dying or if we may not see it.
+/// Returns the file name of a process's executable, or `None` if the process is exiting or inaccessible.
 pub fn executable(pid: i32) -> Option<String> {
     let exe = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
     let name = exe.file_name()?.to_string_lossy();
-    // After an upgrade of the package it is "incusd (deleted)".
+    // After a package upgrade the link reads "incusd (deleted)".
     Some(name.split(' ').next()?.to_owned())
 }
 
-/// Whether an executable of this name is an engine's.
+/// Returns whether `name` is the executable name of an engine's daemon.
 pub fn is_engine(name: &str) -> bool {
     facts(name).is_some()
 }
 
-/// The engine whose daemon has this name.
+/// Returns the engine whose daemon has this name.
 fn facts(daemon: &str) -> Option<&'static EngineFacts> {
     EngineFacts::all().find(|f| f.daemon == daemon)
 }
 
-/// The processes of the engine with its state in `directory`, whatever its path in their mount namespace.
+/// Returns the PIDs of the engine whose state is in `directory`, even if their mount namespace has it at another path.
 pub fn running(directory: &Path) -> BTreeSet<i32> {
     let identity = |path: &Path| fs::metadata(path).map(|m| (m.dev(), m.ino())).ok();
     let Some(ours) = identity(directory) else { return BTreeSet::new() };
@@ -53,7 +53,7 @@ pub fn running(directory: &Path) -> BTreeSet<i32> {
         .collect()
 }
 
-/// The state directory of an engine's process, as seen from here.
+/// Returns an engine process's state directory, as a path through `/proc/PID/root`.
 fn state_directory(pid: i32) -> Option<PathBuf> {
     let name = executable(pid)?;
     let facts = facts(&name)?;
@@ -66,23 +66,20 @@ fn state_directory(pid: i32) -> Option<PathBuf> {
     Some(Path::new(&format!("/proc/{pid}/root")).join(path.strip_prefix("/").ok()?))
 }
 
-/// A zombie counts as dead: its parent has not reaped it yet.
+/// Returns whether a process exists and is not a zombie.
 fn alive(pid: i32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/stat"))
         .is_ok_and(|s| s.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with('Z')))
 }
 
-/// Sends a signal to each process; those that have ended are ignored.
+/// Sends a signal to each process, ignoring any that have exited.
 pub fn signal(pids: &BTreeSet<i32>, signal: Signal) {
     for pid in pids.iter().filter_map(|p| Pid::from_raw(*p)) {
         let _ = kill_process(pid, signal);
     }
 }
 
-/// Waits until all of them have ended.
-///
-/// # Errors
-/// The process that does not end.
+/// Waits until all the processes have exited. On timeout, the error is a PID that is still alive.
 pub async fn await_death(pids: &BTreeSet<i32>) -> Result<(), i32> {
     let deadline = Instant::now() + DEATH;
     while let Some(pid) = pids.iter().find(|p| alive(**p)) {
@@ -94,10 +91,10 @@ pub async fn await_death(pids: &BTreeSet<i32>) -> Result<(), i32> {
     Ok(())
 }
 
-/// Ends when the daemon has died `times` times since this was called. Does not notice whether it answers in between:
-/// the caller that waits for an answer drops this.
+/// Resolves once the daemon has exited `times` times. It does not check the API; a caller that gets a response drops
+/// this future.
 async fn died(directory: &Path, times: usize) {
-    // Searching all processes takes long on a host with many, and needs locks that others hold.
+    // Scanning /proc is slow on a host with many processes, and can block on kernel locks.
     let look = || {
         let directory = directory.to_owned();
         blocking(move || running(&directory))
@@ -108,7 +105,7 @@ async fn died(directory: &Path, times: usize) {
     }
 }
 
-/// The deaths of a daemon, by one look at its processes after the other.
+/// Counts daemon exits across successive samples of its PIDs.
 #[derive(Default)]
 struct Deaths {
     last: BTreeSet<i32>,
@@ -116,8 +113,8 @@ struct Deaths {
 }
 
 impl Deaths {
-    /// How often it has died, given the processes it has now. It has short-lived helpers: it has died when none of its processes
-    /// is left.
+    /// Records the current PIDs and returns the number of exits so far. The daemon has short-lived helpers, so it has
+    /// only exited when none of its previous PIDs remain.
     fn after(&mut self, now: BTreeSet<i32>) -> usize {
         self.count += usize::from(!self.last.is_empty() && now.is_disjoint(&self.last));
         self.last = now;
@@ -125,22 +122,21 @@ impl Deaths {
     }
 }
 
-/// Ends when an interrupted daemon will not succeed, and returns what it does instead: it dies at every start, or makes
-/// no progress within `patience`.
+/// Resolves when the daemon is in a crash loop or `limit` has passed, and returns a description of the failure.
 pub async fn comes_to_nothing(directory: &Path, patience: Duration) -> &'static str {
     match timeout(patience, died(directory, DEATHS)).await {
-        Ok(()) => "dies at every start",
+        Ok(()) => "crashes on every start",
         Err(_) => "makes no progress",
     }
 }
 
-/// As [`comes_to_nothing`], for a daemon that was not interrupted yet; without an interruption this never ends.
+/// Like [`await_failure`], but only starts counting after the daemon's first exit. Never resolves if it keeps running.
 pub async fn interrupted_for_good(directory: &Path, patience: Duration) -> &'static str {
     died(directory, 1).await;
     comes_to_nothing(directory, patience).await
 }
 
-/// The process that listens on the engine's socket, if any.
+/// Returns the PID of the process that listens on the engine's socket.
 pub fn listener(socket: &Path) -> io::Result<Pid> {
     let stream = std::os::unix::net::UnixStream::connect(socket)?;
     Ok(rustix::net::sockopt::socket_peercred(&stream)?.pid)
@@ -151,14 +147,14 @@ mod tests {
     use super::*;
     use std::process::{Child, Command};
 
-    /// A process with an engine's executable name and its state in `directory`.
+    /// Starts a process that has an engine's executable name and uses `directory` for its state.
     fn engine(directory: &Path) -> Child {
         let program = directory.join("incusd");
         if !program.exists() {
             fs::copy("/bin/sleep", &program).unwrap();
         }
         let child = Command::new(program).arg("60").env("INCUS_DIR", directory).spawn().unwrap();
-        // It runs before the kernel has set up its environment.
+        // The process exists before the kernel has set up its environment.
         while fs::read(format!("/proc/{}/environ", child.id())).is_ok_and(|e| e.is_empty()) {
             std::thread::yield_now();
         }
@@ -187,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_daemon_that_dies_at_every_start_is_noticed() {
-        // A helper outlives its daemon for a moment; a restart between two looks is a death, too.
+        // A helper briefly outlives its daemon. A restart between two samples also counts as an exit.
         let seen: [&[i32]; 9] = [&[], &[1], &[1, 2], &[2], &[], &[], &[3], &[4], &[]];
         let mut deaths = Deaths::default();
         let counted = seen.map(|now| deaths.after(now.iter().copied().collect()));
@@ -200,8 +196,8 @@ mod tests {
         let watch = interrupted_for_good(dir.path(), LOOK * 8);
         tokio::pin!(watch);
         let child = engine(dir.path());
-        // Long enough for a look at all processes of a busy machine: only a daemon that was seen can be missed.
-        assert!(timeout(LOOK * 160, &mut watch).await.is_err(), "nothing had interrupted it");
+        // Allow time for a /proc scan on a busy machine. An exit is only detected if the daemon was seen before.
+        assert!(timeout(LOOK * 160, &mut watch).await.is_err(), "the daemon has not exited yet");
         end(child);
         let again = engine(dir.path());
         assert_eq!(timeout(Duration::from_secs(60), &mut watch).await, Ok("makes no progress"));

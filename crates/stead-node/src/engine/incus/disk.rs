@@ -1,7 +1,7 @@
-//! The storage disk: its device, its content, and the links that the engine looks for.
+//! Finds and probes the storage disk, and creates the by-uuid link that the engine expects.
 //!
-//! The engine formats it. This module only distinguishes a blank disk, a pool and other data, and wipes a pool that was
-//! never used.
+//! The engine formats the disk. This module only distinguishes a blank disk, a pool and other data, and wipes a pool
+//! that was never used.
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::{
@@ -13,49 +13,41 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long an unmount is waited for: the kernel may still be unmounting a killed node's pool.
+/// How long to wait for the kernel to finish unmounting a killed node's pool.
 pub const UNMOUNT: Duration = Duration::from_secs(20);
-/// Pause between two looks at it.
 pub const UNMOUNT_POLL: Duration = Duration::from_millis(30);
 
-/// All relevant signatures are in the first or the last MiB of a device: btrfs at 64 KiB, ext4 at 1 KiB, LVM, LUKS and
-/// GPT at its start, GPT's copy and md's superblock at its end.
+/// All relevant signatures are in the first or last MiB of a device: btrfs, ext4, LVM, LUKS and GPT at the start, the
+/// backup GPT and md superblocks at the end.
 const EDGE: u64 = 1 << 20;
-/// Offsets of btrfs' first superblock and its first copy (btrfs(5)).
+/// Offsets of the primary btrfs superblock and its first mirror; see btrfs(5).
 const BTRFS_SUPERBLOCKS: [u64; 2] = [64 << 10, 64 << 20];
-/// Length of a btrfs superblock.
 const BTRFS_SUPERBLOCK_LENGTH: usize = 4096;
 
-/// Content of a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Content {
-    /// None: its first and last MiB are zero.
+    /// The first and last MiB are zero.
     Blank,
-    /// A btrfs filesystem.
     Btrfs {
-        /// Its UUID.
         uuid: String,
-        /// Its label: the pool's name when an engine made it.
+        /// The pool's name, if an engine created the filesystem.
         label: String,
     },
     /// A btrfs filesystem whose mkfs was interrupted, so it was never used.
     HalfMade,
     /// The data disk of a node, or a disk that is mounted or has a mounted partition.
     System,
-    /// Anything else.
     Other,
 }
 
-/// The storage disk and its content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disk {
-    /// Device node, as the engine names it.
+    /// The device path that is passed to the engine.
     pub device: PathBuf,
-    /// Its content.
     pub content: Content,
 }
 
-/// Finds the device with a serial: by `dev/disk/by-serial/SERIAL`, otherwise by `sys/block/*/serial`.
+/// Finds a device by serial, first in `dev/disk/by-serial` and then in `sys/block/*/serial`.
 pub fn find(serial: &str, dev: &Path, sys: &Path) -> Option<PathBuf> {
     let link = dev.join("disk/by-serial").join(serial);
     if link.exists() {
@@ -67,10 +59,7 @@ pub fn find(serial: &str, dev: &Path, sys: &Path) -> Option<PathBuf> {
     })
 }
 
-/// Looks at the device.
-///
-/// # Errors
-/// It cannot be read.
+/// Identifies the device's content without modifying it.
 pub fn probe(device: &Path) -> io::Result<Content> {
     let mut file = File::open(device)?;
     let length = file.seek(SeekFrom::End(0))?;
@@ -92,7 +81,7 @@ pub fn probe(device: &Path) -> io::Result<Content> {
     })
 }
 
-/// Whether the node itself depends on the device. Linux refuses an exclusive open of a block device that is in use.
+/// Returns whether the node itself uses the device. Linux rejects an exclusive open of a block device that is in use.
 fn is_system_disk(device: &Path) -> bool {
     use crate::disks::probe::Content::Filesystem;
     let exclusive =
@@ -101,7 +90,7 @@ fn is_system_disk(device: &Path) -> bool {
         || matches!(crate::disks::look(device), Ok(Filesystem { label, .. }) if label == stead_model::node::DATA_LABEL)
 }
 
-/// UUID of the btrfs filesystem on the device, if any. Reads 4 KiB.
+/// Returns the UUID of the btrfs filesystem on the device, if any. Reads only 4 KiB.
 pub fn btrfs_uuid(device: &Path) -> Option<String> {
     let mut file = File::open(device).ok()?;
     let mut block = [0; BTRFS_SUPERBLOCK_LENGTH];
@@ -113,11 +102,11 @@ pub fn btrfs_uuid(device: &Path) -> Option<String> {
     }
 }
 
-/// Reads a btrfs superblock: fsid at 0x20, magic at 0x40, label at 0x12b (btrfs on-disk format).
+/// Parses a btrfs superblock: fsid at 0x20, magic at 0x40, label at 0x12b.
 fn btrfs(block: &[u8]) -> Option<Content> {
     match block.get(0x40..0x48)? {
         b"_BHRfS_M" => {}
-        // mkfs.btrfs writes this first and the true magic last (BTRFS_MAGIC_TEMPORARY).
+        // mkfs.btrfs writes this temporary magic first and the real one last (BTRFS_MAGIC_TEMPORARY).
         b"!BHRfS_M" => return Some(Content::HalfMade),
         _ => return None,
     }
@@ -128,11 +117,8 @@ fn btrfs(block: &[u8]) -> Option<Content> {
     Some(Content::Btrfs { uuid, label: String::from_utf8_lossy(label).into_owned() })
 }
 
-/// Makes `dev/disk/by-uuid/UUID`. A node has no udev, the engine waits ten seconds for this link when it makes a pool,
-/// and later mounts by it.
-///
-/// # Errors
-/// Those of creating the directory and the link.
+/// Creates the link `dev/disk/by-uuid/UUID`, since a node has no udev. The engine waits ten seconds for this link when
+/// it creates a pool, and later mounts the pool through it.
 pub fn link_by_uuid(uuid: &str, device: &Path, dev: &Path) -> io::Result<()> {
     let directory = dev.join("disk/by-uuid");
     fs::create_dir_all(&directory)?;
@@ -148,10 +134,7 @@ pub fn link_by_uuid(uuid: &str, device: &Path, dev: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(target, link)
 }
 
-/// Whether this tree contains only directories, of which pools have a fixed set.
-///
-/// # Errors
-/// It cannot be read.
+/// Returns whether a tree contains only directories, as an unused pool does.
 pub fn only_directories(tree: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(tree)? {
         let entry = entry?;
@@ -162,10 +145,7 @@ pub fn only_directories(tree: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Whether the btrfs pool on the device contains only its own empty directories. Mounts it read-only meanwhile.
-///
-/// # Errors
-/// It cannot be mounted or read.
+/// Mounts the btrfs pool on the device read-only, and returns whether it contains only empty directories.
 pub fn is_unused_pool(device: &Path, scratch: &Path) -> io::Result<bool> {
     let point = scratch.join("stead-pool-check");
     fs::create_dir_all(&point)?;
@@ -176,10 +156,8 @@ pub fn is_unused_pool(device: &Path, scratch: &Path) -> io::Result<bool> {
     answer
 }
 
-/// Whether the storage disk is blank, or has a pool that was never used. Waits while a node that was just killed still unmounts it.
-///
-/// # Errors
-/// It cannot be read.
+/// Returns whether the storage disk is blank or holds a pool that was never used. Waits if a node that was just killed
+/// is still unmounting it.
 pub fn has_no_data(device: &Path, scratch: &Path) -> io::Result<bool> {
     let began = Instant::now();
     loop {
@@ -197,11 +175,11 @@ pub fn has_no_data(device: &Path, scratch: &Path) -> io::Result<bool> {
     }
 }
 
-/// Removes the filesystem's signatures, so that the device is blank.
+/// Wipes the filesystem's signatures so that the device is blank.
 ///
 /// # Errors
-/// It is not a block device or cannot be written; `ResourceBusy` while it is mounted anywhere: a filesystem that is
-/// still being unmounted (by a node that was just killed) would write its superblock back.
+/// Fails with `ResourceBusy` while the device is mounted anywhere, because a filesystem that is still being unmounted
+/// would write its superblock back. Also fails if the path is not a block device.
 pub fn wipe(device: &Path) -> io::Result<()> {
     let exclusive = rustix::fs::OFlags::EXCL.bits() as i32;
     let mut file = OpenOptions::new().read(true).write(true).custom_flags(exclusive).open(device)?;

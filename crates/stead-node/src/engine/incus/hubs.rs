@@ -1,40 +1,36 @@
-//! Event hubs: the members that pass events on in a cluster too large for each member to listen to every other.
+//! Assigns the `event-hub` role in large clusters.
 //!
-//! Both engines have the role `event-hub`; with two such members or more, the others listen to them alone. Otherwise a join
-//! opens a connection from every member to the new one and back, so that it costs more with each member. A hub that does
-//! not answer is made up for by the others; with fewer than two, the engine goes back to connections between all.
+//! Without hubs, every member keeps an event connection to every other, so each join is more expensive than the last.
+//! With two or more hubs, the other members connect only to the hubs. If fewer than two hubs respond, the engine falls
+//! back to a full mesh.
 
 use super::{IncusError, LEADER, engine};
 use stead_incus::{Client, Tagged, requests, types::Member};
 
-/// From so many members on there are hubs. With fewer, hubs would save no connection.
+/// Smallest cluster that gets hubs. In a smaller one, hubs would save no connections.
 const MEMBERS: usize = 5;
-/// So many: one may be restarted, and another fail, while two remain.
+/// Number of hubs. Two are needed, and the third allows one to restart.
 const HUBS: usize = 3;
-/// The role.
 const HUB: &str = "event-hub";
-/// Role of a voter of the cluster's database: without them there is no cluster either.
+/// Role of a database voter. Voters make good hubs, because the cluster depends on them anyway.
 const VOTER: &str = "database";
 
-/// Gives the role to members of the cluster if it has grown so large that it should have hubs, and has none. Roles that
-/// somebody gave are left alone.
-///
-/// # Errors
-/// The engine's.
+/// Assigns the hub role if the cluster is large enough and has no hubs yet. Roles that an operator assigned are left
+/// unchanged.
 pub async fn appoint(client: &Client) -> Result<(), IncusError> {
     let members = client.members().await.map_err(engine("list members"))?;
     for name in chosen(&members) {
-        let Tagged { value, etag } = client.member(name).await.map_err(engine("look at a member"))?;
+        let Tagged { value, etag } = client.member(name).await.map_err(engine("read a member"))?;
         let mut put = value.writable();
         put.roles.retain(|r| r != LEADER);
         put.roles.push(HUB.to_owned());
         let update = requests::cluster::update_member(name, &put, etag);
-        client.send(&update).await.map_err(engine("make a member an event hub"))?;
+        client.send(&update).await.map_err(engine("assign the event-hub role"))?;
     }
     Ok(())
 }
 
-/// The members to appoint.
+/// Returns the members that should become hubs.
 fn chosen(members: &[Member]) -> Vec<&str> {
     let has = |m: &Member, role: &str| m.roles.iter().any(|r| r == role);
     if members.len() < MEMBERS || members.iter().any(|m| has(m, HUB)) {
@@ -60,10 +56,10 @@ mod tests {
             member("c", &["database"]),
             member("d", &["database"]),
         ];
-        assert!(chosen(&members).is_empty(), "a small cluster needs none");
+        assert!(chosen(&members).is_empty(), "a small cluster needs no hubs");
         members.push(member("e", &[]));
         assert_eq!(chosen(&members), ["a", "c", "d"]);
         members[1].roles.push(HUB.to_owned());
-        assert!(chosen(&members).is_empty(), "somebody chose already");
+        assert!(chosen(&members).is_empty(), "an operator has already assigned a hub");
     }
 }

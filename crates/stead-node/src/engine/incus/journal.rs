@@ -1,4 +1,5 @@
-//! Records the progress of bootstrap in a small file beside the engine's own state, so that both live and die together.
+//! Records bootstrap progress in a file in the engine's state directory, so that it persists exactly as long as that
+//! state.
 
 use crate::files;
 use serde::{Deserialize, Serialize};
@@ -8,30 +9,28 @@ use std::{
 };
 use stead_model::format::{self, Format, FormatError, Stored};
 
-/// Name of the file in the engine's directory.
 const FILE: &str = "stead-bootstrap.json";
 
-/// Progress of this node's engine.
+/// How far this node's engine has come in bootstrap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// Stead has begun nothing.
+    /// Bootstrap has not started.
     #[default]
     Fresh,
-    /// The engine has never answered, so nobody has used it yet. An interrupted first start may never succeed: Incus
-    /// takes its half-made database for one of an older version.
+    /// The engine has never responded, so it holds no user data. An interrupted first start may never recover, because
+    /// Incus mistakes the half-created database for one of an older version.
     Starting,
-    /// Stead has begun to initialise it and has not seen success: nobody has used it yet.
+    /// Initialisation has started but not succeeded. The engine holds no user data.
     Initialising,
-    /// Stead has begun a join and has not seen success: nobody has used it yet.
+    /// A join has started but not succeeded. The engine holds no user data.
     Joining,
-    /// It was an online member.
+    /// The engine has been an online member.
     Member,
-    /// It was a member and was removed: it joins again only with a new token, and never forms a cluster of its own.
+    /// The member was removed from its cluster. It can rejoin with a new token, but never forms its own cluster.
     Removed,
 }
 
-/// The file.
 #[derive(Debug, Clone)]
 pub struct Journal {
     directory: PathBuf,
@@ -47,12 +46,12 @@ impl Stored for Content {
 }
 
 impl Journal {
-    /// The journal of the engine with its state in `directory`.
+    /// Returns the journal of the engine whose state is in `directory`.
     pub fn new(directory: &Path) -> Self {
         Self { directory: directory.to_owned() }
     }
-    /// The recorded phase; [`Phase::Fresh`] without a file. A malformed file was not written by us, since it is only
-    /// ever replaced atomically: nothing may then count as unused, so it means [`Phase::Member`].
+    /// Returns the recorded phase, or [`Phase::Fresh`] if there is no file. An unreadable or malformed file yields
+    /// [`Phase::Member`], the phase in which nothing is ever discarded.
     pub fn read(&self) -> Phase {
         match fs::read(self.directory.join(FILE)) {
             Ok(bytes) => format::decode::<Content>(&bytes).map_or(Phase::Member, |c| c.phase),
@@ -60,10 +59,7 @@ impl Journal {
             Err(_) => Phase::Member,
         }
     }
-    /// Refuses a file that the node of a newer image wrote.
-    ///
-    /// # Errors
-    /// The file has a newer format.
+    /// Fails if the file was written in a newer format by a newer image.
     pub fn check_version(&self) -> io::Result<()> {
         match fs::read(self.directory.join(FILE)).map(|bytes| format::decode::<Content>(&bytes)) {
             Ok(Err(FormatError::Newer(newer))) => {
@@ -72,18 +68,12 @@ impl Journal {
             _ => Ok(()),
         }
     }
-    /// Notes that the first start is still to come, if so; to be called while the engine does not run.
-    ///
-    /// # Errors
-    /// Those of writing.
+    /// Records [`Phase::Starting`] if the engine has never been started. Call this while the engine is not running.
     pub fn note_first_start(&self) -> io::Result<()> {
         let never_started = self.directory.is_dir() && !self.directory.join("database").exists();
         if never_started && self.read() == Phase::Fresh { self.write(Phase::Starting) } else { Ok(()) }
     }
-    /// Replaces the file, which is on disk when this returns.
-    ///
-    /// # Errors
-    /// Those of writing, renaming and syncing.
+    /// Replaces the file atomically and syncs it to disk.
     pub fn write(&self, phase: Phase) -> io::Result<()> {
         self.check_version()?;
         files::replace(&self.directory.join(FILE), &serde_json::to_vec(&Content { phase })?)

@@ -1,8 +1,8 @@
-//! A member that leaves for good: what keeps it, found before anything is stopped; its instances, moved to others; what failed
-//! copies have left in its pools, deleted.
+//! Drains a member that is leaving permanently: checks for obstacles before stopping anything, moves its instances, and
+//! finds leftovers of failed copies in its pools.
 //!
-//! The engine evacuates, except where it would do wrong: it moves nothing from a member that is evacuated already, and it puts
-//! instances on members that their project excludes. These are moved one by one.
+//! The engine's evacuation does most of the work, but it moves nothing off a member that is already evacuated, and it
+//! ignores project restrictions. Instances in those two cases are moved individually.
 
 use super::{IncusError, engine};
 use std::{
@@ -23,19 +23,17 @@ use stead_incus::{
 use stead_os::Program;
 use tokio::time::{Instant, sleep};
 
-/// An instance has this long to start.
+/// Timeout for starting an instance.
 const START_PATIENCE: Duration = Duration::from_secs(30);
-/// A daemon that was killed has this long to answer again.
+/// How long to wait for a killed daemon to respond again.
 const DAEMON_PATIENCE: Duration = Duration::from_secs(60);
-/// An instance has this long to shut down before it is killed: what the engines give one when they evacuate.
+/// Grace period before a stopping instance is killed. The engines use the same value for evacuation.
 const STOP_PATIENCE: Duration = Duration::from_secs(30);
-/// Both engines' key for the member that an instance was evacuated from.
+/// Config key in which both engines record the member that an instance was evacuated from.
 pub const ORIGIN: &str = "volatile.evacuate.origin";
 
-/// Moves a member's instances to others.
-///
-/// # Errors
-/// It holds what cannot be moved, which is found before any instance is stopped; or the engine's.
+/// Moves a member's instances to other members. Anything that cannot be moved is reported before any instance is
+/// stopped.
 pub async fn empty(client: &Client, member: &Member, members: &[Member]) -> Result<(), IncusError> {
     let name = member.server_name.as_str();
     let projects = client.projects().await.map_err(engine("list projects"))?;
@@ -62,7 +60,7 @@ pub async fn empty(client: &Client, member: &Member, members: &[Member]) -> Resu
     Ok(())
 }
 
-/// Refuses instances that a move would change or leave incomplete, such as those with a directory of the host or with backups.
+/// Fails if a move would change or lose part of an instance, such as a host directory or its backups.
 async fn refuse_tied(client: &Client, member: &str, instances: &[Instance]) -> Result<(), IncusError> {
     let own: Vec<&Instance> = instances.iter().filter(|i| i.location == member).collect();
     if own.is_empty() {
@@ -74,7 +72,7 @@ async fn refuse_tied(client: &Client, member: &str, instances: &[Instance]) -> R
     let rules = rules.map_err(engine("list storage drivers and network forwards"))?;
     let mut reasons = Vec::new();
     for Instance { project, name, .. } in own {
-        // Only the full form has backups and addresses.
+        // Only the full representation includes backups and addresses.
         let full = client.instance_full(project, name).await.map_err(engine("read an instance"))?;
         reasons.extend(rules.tie(&full).map(|tie| format!("{name} cannot run on another member: {tie}")));
     }
@@ -84,7 +82,7 @@ async fn refuse_tied(client: &Client, member: &str, instances: &[Instance]) -> R
     Err(IncusError::Tied { member: member.to_owned(), reasons: reasons.join("; ") })
 }
 
-/// The custom volumes that only this member has. The engine removes no member with any.
+/// Lists the custom volumes that exist only on this member. The engine refuses to remove a member that has any.
 async fn custom_volumes(client: &Client, member: &str, projects: &[Project]) -> Result<Vec<String>, Error> {
     let mut found = Vec::new();
     for pool in client.storage_pools().await?.iter().filter(|p| !p.is_shared()) {
@@ -92,23 +90,23 @@ async fn custom_volumes(client: &Client, member: &str, projects: &[Project]) -> 
         let own = all.iter().filter(|v| v.kind == "custom" && v.location == member && !v.name.contains('/'));
         found.extend(own.map(|v| match v.project.as_str() {
             "" | "default" => format!("{}/{}", pool.name, v.name),
-            project => format!("{}/{} of project {project}", pool.name, v.name),
+            project => format!("{}/{} in project {project}", pool.name, v.name),
         }));
     }
     Ok(found)
 }
 
-/// The move of one instance.
+/// A planned move of one instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Transfer {
     project: String,
     name: String,
     to: String,
-    /// Whether it runs, or ran before the evacuation of its member.
+    /// Whether the instance is running, or was running before its member was evacuated.
     runs: bool,
 }
 
-/// The moves that the engine does not make, or not rightly. Pure.
+/// Plans the moves that the engine's evacuation would skip or get wrong.
 fn transfers(
     member: &Member,
     members: &[Member],
@@ -148,17 +146,17 @@ fn transfers(
     Ok(all)
 }
 
-/// Stops an instance, moves it, and starts it if it ran; where it was if it cannot be moved.
+/// Stops and moves an instance. If it was running, starts it again, on the original member if the move fails.
 async fn carry_out(client: &Client, member: &str, transfer: &Transfer) -> Result<(), IncusError> {
     let Transfer { project, name, to, runs } = transfer;
     let set = |action, patience| client.set_instance_state(project, name, action, patience);
     if *runs && set(StateAction::Stop, STOP_PATIENCE).await.is_err() {
-        // It did not shut down in time, or was stopped by then: only the move tells.
+        // The instance either did not stop in time or was already stopped. The move reveals any real problem.
         let _ = set(StateAction::Kill, STOP_PATIENCE).await;
     }
     let moved = client.move_instance(project, name, &Move::to(to)).await;
     if moved.is_ok() {
-        // As the engine notes it, so that a member that stays after all gets it back.
+        // Record the origin as the engine does, so that restoring the member brings the instance back.
         let origin = Config::from([(ORIGIN.to_owned(), member.to_owned())]);
         let _ = client.patch_instance(project, name, &origin, &Devices::new()).await;
     }
@@ -175,13 +173,13 @@ async fn carry_out(client: &Client, member: &str, transfer: &Transfer) -> Result
     }
 }
 
-/// Has the engine move a member's instances. One that fails has stopped some, and leaves them so: those that ran are started
-/// again.
+/// Runs the engine's evacuation. A failed evacuation leaves instances stopped, so the ones that were running are
+/// restarted.
 async fn evacuate(client: &Client, member: &str) -> Result<(), IncusError> {
     let mut ran = client.instances().await.map_err(engine("list instances"))?;
     ran.retain(|i| i.location == member && i.status != "Stopped");
     let Err(source) = client.set_member_state(member, MemberAction::Evacuate).await else {
-        // The engine starts them as if they had run.
+        // The engine starts frozen instances normally, so freeze them again.
         for Instance { project, name, .. } in ran.iter().filter(|i| i.status == "Frozen") {
             let _ = client.set_instance_state(project, name, StateAction::Freeze, START_PATIENCE).await;
         }
@@ -199,10 +197,10 @@ async fn evacuate(client: &Client, member: &str) -> Result<(), IncusError> {
     }
 }
 
-/// Starts those of these instances that are stopped: wherever they are now, or else on the member that they come from. One that
-/// does not start keeps no other from it. Returns those that did not start elsewhere, and whether they run again.
+/// Starts each stopped instance in `ran` where it is now or, failing that, on its original member. Returns the names of
+/// the instances that had to move back, and whether all of them are running again.
 async fn start_again(client: &Client, member: &str, ran: &[Instance]) -> (Vec<String>, bool) {
-    // A daemon that died meanwhile is started again.
+    // If the daemon crashed, wait for the supervisor to restart it.
     let begun = Instant::now();
     let now = loop {
         match client.instances().await {
@@ -227,19 +225,18 @@ async fn start_again(client: &Client, member: &str, ran: &[Instance]) -> (Vec<St
     (returned, back)
 }
 
-/// Moves a stopped instance to the member that it comes from and starts it there; whether it runs.
+/// Moves a stopped instance back to `member` and starts it. Returns whether it started.
 async fn bring_back(client: &Client, member: &str, project: &str, name: &str) -> bool {
     let _ = client.move_instance(project, name, &Move::to(member)).await;
     client.set_instance_state(project, name, StateAction::Start, START_PATIENCE).await.is_ok()
 }
 
-/// Makes instances forget that they were evacuated from a member that is gone: to the engine a new one of its name is the same,
-/// and would get them when it is restored.
+/// Clears the evacuation origin of instances that came from a removed member. Otherwise restoring a new member with the
+/// same name would move them there.
 ///
-/// # Errors
-/// The first of an instance that cannot be changed; the others are.
+/// Tries every instance and returns the first error.
 pub async fn forget(client: &Client, member: &str) -> Result<(), IncusError> {
-    let failed = || engine("make instances forget the member");
+    let failed = || engine("clear the evacuation origin of instances");
     let all = client.instances().await.map_err(failed())?;
     let mut outcome = Ok(());
     for Instance { project, name, .. } in
@@ -256,11 +253,8 @@ pub async fn forget(client: &Client, member: &str) -> Result<(), IncusError> {
     outcome
 }
 
-/// Folders that failed copies have left in this member's pools. The engine cannot remove a pool that has one with the member.
-/// Only an empty member is sure to have no copy in progress.
-///
-/// # Errors
-/// A pool cannot be read.
+/// Returns the directories that failed copies left in this member's pools, which would block its removal. Only call
+/// this on an empty member, where no copy can be in progress.
 pub fn remnants(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for pool in entries(&directory.join("storage-pools"))? {
@@ -279,7 +273,7 @@ fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// The programs that delete such a folder.
+/// Returns the commands that delete a leftover directory.
 pub fn removal(remnant: &Path) -> Vec<Program> {
     let commands = remnant.to_str().map(copies::removal).into_iter().flatten();
     commands.map(|argv| Program::new(argv[0]).args(&argv[1..])).collect()
@@ -362,10 +356,11 @@ mod tests {
             [member("b", "Online", "west"), member("c", "Online", "east"), member("d", "Offline", "east")];
         let online = planned(&member("a", "Online", "east"), &others).unwrap();
         assert_eq!(online, ["bound to c, runs", "idle to c"]);
-        // An evacuated member is emptied by hand, and what the evacuation stopped is started.
+        // On an evacuated member every instance is moved individually, and those that the evacuation stopped are
+        // started.
         let evacuated = planned(&member("a", "Evacuated", "east"), &others).unwrap();
         assert_eq!(evacuated, ["free to b, runs", "bound to c, runs", "idle to c", "halted to b, runs"]);
-        // Nobody else may have it.
+        // No other member is eligible.
         let error = planned(&member("a", "Online", "east"), &others[..1]).unwrap_err();
         assert!(error.to_string().contains("bound"), "{error}");
     }

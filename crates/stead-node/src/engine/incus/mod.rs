@@ -1,9 +1,8 @@
-//! Incus and LXD, through the API on their unix socket: initialises or joins, issues tokens, reads their state.
+//! Manages Incus and LXD through the API on their Unix socket.
 //!
-//! Owns the node's requests to the engine and the engine's status. Its parts: bootstrap ([`bootstrap`]: observe -> plan
-//! -> apply, [`plan`]), recovery from an interruption ([`journal`], [`reset`]), and what it does when memory runs out
-//! ([`pressure`]). After a failed join the engine is
-//! reset first, so that the next join starts from an untouched server.
+//! [`bootstrap`] forms or joins a cluster by observing the engine, computing a [`plan`] and applying it. [`journal`]
+//! and [`reset`] recover from interruptions: after a failed join the engine is reset, so that the next join starts from
+//! a clean server. [`pressure`] reacts to low memory. The daemon process itself is run by the service supervisor.
 
 mod access;
 mod act;
@@ -52,36 +51,36 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Interval while the engine starts or forms: every millisecond counts and a request costs little.
+/// Poll interval while the engine starts or forms a cluster, where latency matters and requests are cheap.
 const EAGER_POLL: Duration = Duration::from_millis(4);
-/// Interval otherwise: frequent enough for a person, cheap enough to go on for ever.
+/// Poll interval in the steady state.
 const WATCH_POLL: Duration = Duration::from_secs(1);
-/// How much longer than an answer took it is left alone: each costs the whole cluster's database, and where processors are emulated
-/// members would have time for nothing else.
+/// The delay between polls is at least this many times the last poll's duration. Each poll queries the cluster
+/// database, which would otherwise saturate emulated members.
 const REST: u32 = 15;
-/// Interval at which a member that was just started is asked whether it is online: a rolling change waits for that.
+/// Poll interval while a restarted member comes back online, which rolling updates wait for.
 const RETURN_POLL: Duration = Duration::from_millis(20);
-/// How long after the start. A member that takes longer waits for others.
+/// How long after startup that interval is used. A member that takes longer is waiting for other members.
 const RETURN_PATIENCE: Duration = Duration::from_secs(30);
-/// Time limit for reading the state: an engine without quorum never answers, a healthy one takes milliseconds.
+/// Timeout for reading the engine's state. A healthy engine takes milliseconds; one without quorum never responds.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a request for the present state waits for a join to end; with two requests to the engine it stays within
-/// the ten seconds of a request to the agent.
+/// How long a request for the current status waits for a join in progress. Together with two engine requests, this fits
+/// the agent API's ten-second timeout.
 const LOOK_PATIENCE: Duration = Duration::from_secs(3);
-/// How long `join` waits for the API of an engine that is just starting.
+/// How long `join` waits for the API of an engine that is still starting.
 const START_PATIENCE: Duration = Duration::from_secs(60);
-/// How long a new member may take to be online: it is with its first heartbeat, usually at once, at the latest after
-/// ten seconds.
+/// How long to wait for a new member to come online. That happens with its first heartbeat, which takes at most ten
+/// seconds.
 const ONLINE_PATIENCE: Duration = Duration::from_secs(30);
-/// How long it may take to delete what a copy has left.
+/// Timeout for deleting the leftovers of a failed copy.
 const SWEEP_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Name of a server that has none in its cluster.
+/// The name that a server reports before it has one in the cluster.
 const UNNAMED: &str = "none";
-/// Role of the member that leads the cluster's database; the engine assigns it.
+/// Role that the engine assigns to the database leader.
 const LEADER: &str = "database-leader";
 
-/// Adds the action to the engine's error.
+/// Returns a closure that wraps an API error with the action that failed.
 fn engine(action: &'static str) -> impl FnOnce(Error) -> IncusError {
     move |source| IncusError::Engine { action, source }
 }
@@ -89,14 +88,14 @@ fn step(action: &'static str) -> impl FnOnce(act::ActError) -> IncusError {
     move |source| IncusError::Step { action, source }
 }
 
-/// An Incus or an LXD.
+/// The manager of an Incus or LXD daemon.
 #[derive(Debug)]
 pub struct Incus {
     spec: EngineSpec,
     node: NodeName,
     handle: Handle,
     socket: PathBuf,
-    /// The engine's directory.
+    /// The engine's state directory.
     directory: PathBuf,
     /// `/dev` and `/sys`.
     dev: PathBuf,
@@ -106,21 +105,18 @@ pub struct Incus {
     state: Mutex<EngineStatus>,
     /// Held while this engine's own membership changes.
     forming: AsyncMutex<()>,
-    /// Held while another member is removed, which may outlive the request, or restored.
+    /// Held while another member is removed or restored, which may outlive the request.
     removing: AsyncMutex<()>,
-    /// Held while instances are stopped: whoever asks again, after a command that was killed, waits until they all have been.
+    /// Held while instances are being stopped, so that a repeated request waits for the first to finish.
     resting: AsyncMutex<()>,
-    /// Whether they have been.
+    /// Whether the instances have been stopped on request.
     has_rested: AtomicBool,
     /// Signalled when the instances of a recovered pool can be started.
     recovered: Notify,
 }
 
 impl Incus {
-    /// The engine of `dialect`, at the paths in its row of the table of engines.
-    ///
-    /// # Errors
-    /// None known: a unix socket needs no certificate that could be wrong.
+    /// Creates the manager, using the dialect's standard socket and state directory.
     pub fn new(
         spec: EngineSpec,
         dialect: Dialect,
@@ -156,7 +152,8 @@ impl Incus {
         }))
     }
 
-    /// Notes the first start, gives the engine its certificate, and makes the link by which it finds its storage disk. Blocks.
+    /// Prepares for the daemon's start: records a first start, writes the certificate and links the storage disk.
+    /// Blocks on I/O.
     fn make_ready(&self) {
         if let Err(e) = self.begin_anew_if_cut_short() {
             self.handle.warn(format!("engine: cannot prepare the first start: {}", chain(&e)));
@@ -165,8 +162,8 @@ impl Incus {
             self.handle.warn(format!("engine: cannot check the storage disk for a pool to recover: {e}"));
         }
         if let Err(e) = certificate::ensure(&self.directory, self.node.as_str()) {
-            // The engine then makes its own.
-            self.handle.warn(format!("engine: cannot make its certificate: {e}"));
+            // Not fatal: the engine then generates its own.
+            self.handle.warn(format!("engine: cannot create the server certificate: {e}"));
         }
         if let Some(device) = self.device()
             && let Some(uuid) = disk::btrfs_uuid(&device)
@@ -177,7 +174,7 @@ impl Incus {
         }
     }
 
-    /// Bootstraps, then watches; returns only when the node stops.
+    /// Bootstraps the engine and then monitors it until the node stops.
     async fn run(&self) {
         let work = async {
             self.bootstrap().await;
@@ -189,7 +186,7 @@ impl Incus {
         }
     }
 
-    /// Refreshes the state for ever.
+    /// Refreshes the status forever.
     async fn watch(&self) {
         let begun = Instant::now();
         loop {
@@ -224,7 +221,7 @@ impl Incus {
         let JoinTokenRequest { member, address, control_plane: _, replaces } = request;
         let who = Who { name: member.as_str(), address: *address };
         cluster::make_way(&self.client, who, *replaces).await?;
-        let token = self.client.join_token(member.as_str()).await.map_err(engine("ask for a join token"))?;
+        let token = self.client.join_token(member.as_str()).await.map_err(engine("request a join token"))?;
         Ok(Token { token: token.encode() })
     }
 
@@ -242,8 +239,8 @@ impl Incus {
         self.await_online(ONLINE_PATIENCE).await?;
         self.joined().await?;
         if let Err(e) = hubs::appoint(&self.client).await {
-            // The cluster works without: only joins cost more. The next one tries again.
-            self.handle.warn(format!("engine: cannot appoint event hubs: {}", chain(&e)));
+            // Not fatal: joins are merely slower without hubs, and the next join retries.
+            self.handle.warn(format!("engine: cannot assign event hubs: {}", chain(&e)));
         }
         self.look_now().await;
         Ok(self.last_seen())
@@ -265,18 +262,18 @@ impl Incus {
             .collect())
     }
 
-    /// Deletes what failed copies have left in the pools of this member, which is empty.
+    /// Deletes the leftovers of failed copies from this member's pools. The member must be empty.
     async fn sweep_pools(&self) {
         let directory = self.directory.clone();
         let found = blocking(move || leave::remnants(&directory)).await;
         let remnants = found.unwrap_or_else(|e| {
-            self.handle.warn(format!("engine: cannot look for what copies have left in its pools: {e}"));
+            self.handle.warn(format!("engine: cannot scan the storage pools for leftovers of failed copies: {e}"));
             Vec::new()
         });
         for remnant in remnants {
             for program in leave::removal(&remnant) {
                 if let Err(e) = command::run(&program, SWEEP_PATIENCE, self.handle.reaper()).await {
-                    self.handle.warn(format!("engine: cannot delete what a copy has left: {}", chain(&e)));
+                    self.handle.warn(format!("engine: cannot delete the leftovers of a failed copy: {}", chain(&e)));
                 }
             }
         }
@@ -290,7 +287,7 @@ impl Incus {
         s.refused = false;
     }
 
-    /// The state of a member that the cluster counts as there.
+    /// Sets the status of an online or evacuated member.
     fn set_member(&self, state: EngineState, member: &Member) {
         let mut s = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         s.state = state;
@@ -299,7 +296,7 @@ impl Incus {
         s.refused = false;
     }
 
-    /// It failed for good, unless the world changes.
+    /// Reports a failure that retrying cannot fix.
     fn set_refused(&self, why: String) {
         self.set(EngineState::Failed, Some(why));
         self.state.lock().unwrap_or_else(PoisonError::into_inner).refused = true;
@@ -312,14 +309,14 @@ impl Incus {
         s.certificate = Some(e.certificate.clone()).filter(|c| !c.is_empty());
     }
 
-    /// Writes the journal, which is on disk when this returns.
+    /// Writes the journal and syncs it to disk.
     async fn write_journal(&self, phase: Phase) -> Result<(), IncusError> {
         let journal = self.journal.clone();
         let written = blocking(move || journal.write(phase)).await;
         written.map_err(|source| IncusError::Journal { directory: self.directory.clone(), source })
     }
 
-    /// The storage disk's device, if the spec names one and it is attached.
+    /// Returns the storage disk's device, if the spec names one and it is attached.
     fn device(&self) -> Option<PathBuf> {
         disk::find(self.spec.storage_disk.as_deref()?, &self.dev, &self.sys)
     }
@@ -338,9 +335,9 @@ impl Incus {
             found => found,
         };
         match self.ask_server().await?.environment.server_name.as_str() {
-            // It was cut short before it had a name in its cluster, and never gets one.
+            // Bootstrap was interrupted before the server got its name in the cluster, and it will never get one.
             UNNAMED if found.is_err() => found,
-            // It was renamed in the engine: the engine knows itself under which name.
+            // The member was renamed in the engine, so use the name that the server reports.
             name => called(name).await,
         }
     }
@@ -348,7 +345,7 @@ impl Incus {
     async fn joined(&self) -> Result<(), IncusError> {
         if self.journal.read() != Phase::Member {
             self.write_journal(Phase::Member).await?;
-            self.handle.note(EventKind::Engine, "engine: a member and online");
+            self.handle.note(EventKind::Engine, "engine: online as a cluster member");
         }
         self.finish_recovery().await
     }
@@ -358,11 +355,11 @@ impl Incus {
             self.handle.note(EventKind::Engine, "engine: no longer a member of its cluster");
             self.write_journal(Phase::Removed).await?;
         }
-        self.set(EngineState::Waiting, Some("was removed from its cluster; waits for a join token".into()));
+        self.set(EngineState::Waiting, Some("removed from its cluster; waiting for a join token".into()));
         Ok(())
     }
 
-    /// Refreshes the state, unless the membership is changing.
+    /// Refreshes the status, unless the membership is changing.
     async fn look(&self) {
         if let Ok(_settled) = self.forming.try_lock() {
             self.look_now().await;
@@ -384,7 +381,7 @@ impl Incus {
                         self.set(EngineState::Failed, Some(chain(&e)));
                     }
                 } else if self.last_seen().state != EngineState::Waiting {
-                    self.set(EngineState::Waiting, Some("waits for a join token".into()));
+                    self.set(EngineState::Waiting, Some("waiting for a join token".into()));
                 }
             }
         }
@@ -393,7 +390,7 @@ impl Incus {
     async fn look_at_member(&self) {
         match self.own_member().await {
             Ok(m) if is_online(&m) => match self.joined().await {
-                // Its instances would have no files.
+                // Without the recovered pool, the member's instances would have no data.
                 Err(e) if self.recovery_source().is_some() => self.set(EngineState::Failed, Some(chain(&e))),
                 joined => {
                     if let Err(e) = joined {
@@ -461,7 +458,7 @@ impl Engine for Incus {
     fn rest(&self) -> Work<'_, Result<(), EngineError>> {
         Box::pin(async {
             let _one_at_a_time = self.resting.lock().await;
-            let server = self.ask_server().await.map_err(engine("look at this member"));
+            let server = self.ask_server().await.map_err(engine("read this member's server info"));
             let member = server.map_err(EngineError::new)?.environment.server_name;
             self.note_running(&member).await.map_err(EngineError::new)?;
             self.has_rested.store(true, Ordering::Relaxed);
@@ -473,7 +470,7 @@ impl Engine for Incus {
             if self.has_rested.load(Ordering::Relaxed) || self.last_seen().state != EngineState::Online {
                 return Ok(());
             }
-            let server = self.ask_server().await.map_err(engine("look at this member"));
+            let server = self.ask_server().await.map_err(engine("read this member's server info"));
             let member = server.map_err(EngineError::new)?.environment.server_name;
             self.note_running(&member).await.map_err(EngineError::new)
         })
@@ -483,7 +480,7 @@ impl Engine for Incus {
     }
     fn trust_token<'a>(&'a self, client: &'a str) -> Work<'a, Result<Token, EngineError>> {
         Box::pin(async {
-            let token = self.client.trust_token(client).await.map_err(engine("ask for a trust token"));
+            let token = self.client.trust_token(client).await.map_err(engine("request a trust token"));
             Ok(Token { token: token.map_err(EngineError::new)?.encode() })
         })
     }

@@ -1,4 +1,4 @@
-//! The steps that bring the engine from its observed state to the wanted one. Pure.
+//! Computes the steps that take the engine from its observed state to the desired one. Has no side effects.
 
 use super::{
     disk::{Content, Disk},
@@ -8,114 +8,94 @@ use serde::Serialize;
 use std::path::PathBuf;
 use stead_incus::types::{Config, Devices, Network, Profile, Project, StoragePool};
 
-/// One change. Repeating it does no harm, or it is not planned a second time.
+/// One change to the engine. Each is either idempotent or not planned again once applied.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs)] // The fields are those of the API.
+#[allow(missing_docs)] // The fields mirror the API's.
 pub enum Step {
-    /// Change server settings.
+    /// Changes server settings.
     SetConfig { config: Config },
-    /// Wipe an unused pool's filesystem.
+    /// Wipes the filesystem of an unused pool.
     WipeDisk { device: PathBuf },
-    /// Remove the remains of a pool that the engine does not know.
+    /// Removes the directory of a pool that the engine has no record of.
     RemoveLeftover { path: PathBuf },
-    /// Make a pool.
     CreatePool { name: String, driver: String, config: Config, description: String },
-    /// Change a pool's settings.
     PatchPool { name: String, config: Config },
-    /// Delete a pool that a failed join left.
+    /// Deletes a pool left by a failed join.
     DeletePool { name: String },
-    /// Make a network.
     CreateNetwork { project: String, name: String, kind: String, config: Config, description: String },
-    /// Change a network's settings.
     PatchNetwork { project: String, name: String, config: Config },
-    /// Delete a network that a failed join left.
+    /// Deletes a network left by a failed join.
     DeleteNetwork { project: String, name: String },
-    /// Make a project.
     CreateProject { name: String, config: Config, description: String },
-    /// Change a project's settings.
     PatchProject { name: String, config: Config },
-    /// Make a profile.
     CreateProfile { project: String, name: String, config: Config, devices: Devices, description: String },
-    /// Change a profile.
     PatchProfile { project: String, name: String, config: Config, devices: Devices },
-    /// Become the first member of a cluster.
+    /// Makes this server the first member of a cluster.
     Bootstrap { member: String },
 }
 
-/// The observed state.
+/// The engine's observed state.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Observed {
-    /// Whether it is a member of a cluster.
     pub clustered: bool,
     /// Server settings.
     pub config: Config,
-    /// Pools.
     pub pools: Vec<StoragePool>,
     /// Managed networks, with their projects.
     pub networks: Vec<(String, Network)>,
-    /// Projects.
     pub projects: Vec<Project>,
     /// Profiles, with their projects.
     pub profiles: Vec<(String, Profile)>,
-    /// The storage disk.
     pub disk: Option<Disk>,
     /// Whether the disk has a pool without any instance, image or volume.
     pub disk_unused: bool,
-    /// Directories of pools that the engine does not know, and whether they contain files: it was killed while it made
-    /// them, and cannot make them again over these.
+    /// Directories of pools that the engine has no record of, and whether each contains files. They remain if the
+    /// engine is killed while creating a pool, and block creating it again.
     pub leftovers: Vec<(PathBuf, bool)>,
-    /// Directory of the engine's pools.
+    /// The engine's `storage-pools` directory.
     pub pools_directory: PathBuf,
 }
 
-/// There is no plan from the observed state.
+/// The desired state cannot be reached safely from the observed one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// The disk has other data.
     #[error(
-        "storage disk {0} contains something other than a pool of this engine, and was left unchanged: name a blank disk for the pool in the cluster file"
+        "storage disk {0} contains data that is not a pool of this engine, and was left unchanged: specify \
+         a blank disk for the pool in the cluster file"
     )]
     DiskForeign(PathBuf),
-    /// The node itself uses the disk.
     #[error(
-        "storage disk {0} holds this node's state or system, and was left unchanged: name another disk for the pool in the cluster file"
+        "storage disk {0} holds this node's state or system, and was left unchanged: specify another disk \
+         for the pool in the cluster file"
     )]
     DiskOfNode(PathBuf),
-    /// A pool with contents that this engine does not know.
     #[error(
-        "storage disk {0} contains a pool with data that this engine does not know, and was left unchanged: name a blank disk for the pool in the cluster file"
+        "storage disk {0} contains a pool with data that this engine has no record of, and was left \
+         unchanged: specify a blank disk for the pool in the cluster file"
     )]
     DiskInUse(PathBuf),
-    /// Files in the directory of a pool that this engine does not know.
-    #[error("{0} contains files of a storage pool that this engine does not know: move them away")]
+    #[error("{0} contains files from a storage pool that this engine has no record of: move them elsewhere")]
     LeftoverInUse(PathBuf),
-    /// A pool of this name has another driver.
-    #[error("storage pool {name} has the driver {found}, not {wanted}")]
+    #[error("storage pool {name} uses driver {found}, but the preseed specifies {wanted}")]
     PoolDriver {
-        /// Pool.
         name: String,
-        /// Its driver.
         found: String,
-        /// The preseed's.
         wanted: String,
     },
-    /// A server with pools in use cannot join.
-    #[error("storage pool {name} is used by {by}: a server that joins must not have pools in use")]
+    #[error("storage pool {name} is used by {by}: a joining server must not have pools in use")]
     PoolInUse {
-        /// Pool.
         name: String,
-        /// The first user.
+        /// The first entry of the pool's `used_by` list.
         by: String,
     },
 }
 
-/// Steps to become the first member of a cluster as in the preseed. If it is one already, what was to follow: settings of
-/// the cluster. Engines lose those that are set before there is one: Incus up to 6.0.4 and LXD fail at
-/// `cluster.offline_threshold`, for want of heartbeats to reset.
+/// Plans the steps that make this server the first member of a cluster, as the preseed describes.
 ///
-/// # Errors
-/// [`PlanError`].
+/// Cluster-wide settings come last, and are all that is planned for a server that is already clustered. The engines
+/// lose them if they are set earlier, and LXD and Incus up to 6.0.4 fail on `cluster.offline_threshold` because there
+/// are no heartbeats to reset.
 pub fn init(wanted: &Preseed, member: &str, observed: &Observed) -> Result<Vec<Step>, PlanError> {
     let (of_cluster, config) = changed(&wanted.config, &observed.config)
         .into_iter()
@@ -125,7 +105,7 @@ pub fn init(wanted: &Preseed, member: &str, observed: &Observed) -> Result<Vec<S
         return Ok(set(of_cluster).into_iter().collect());
     }
     let mut steps: Vec<Step> = set(config).into_iter().collect();
-    // In the order of the engines' own tool: networks of the default project, projects, the other networks.
+    // Use the same order as `incus admin init`: the default project's networks, projects, then other networks.
     remove_leftovers(observed, &mut steps)?;
     plan_networks(wanted, observed, true, &mut steps);
     plan_projects(wanted, observed, &mut steps);
@@ -137,10 +117,8 @@ pub fn init(wanted: &Preseed, member: &str, observed: &Observed) -> Result<Vec<S
     Ok(steps)
 }
 
-/// Steps to be ready for a join: no pool, no network, a blank disk. None if it is already clustered.
-///
-/// # Errors
-/// [`PlanError`].
+/// Plans the steps that prepare for a join, which requires no pools, no networks and a blank disk. A clustered server
+/// needs none.
 pub fn before_join(observed: &Observed) -> Result<Vec<Step>, PlanError> {
     if observed.clustered {
         return Ok(Vec::new());
@@ -155,11 +133,11 @@ pub fn before_join(observed: &Observed) -> Result<Vec<Step>, PlanError> {
             return Err(PlanError::PoolInUse { name: pool.name.clone(), by: by.clone() });
         }
         steps.push(Step::DeletePool { name: pool.name.clone() });
-        // After a crash the engine may have mounted it twice, but unmounts it only once.
+        // After a crash the pool may be mounted twice, but the engine unmounts it only once.
         steps.push(Step::RemoveLeftover { path: observed.pools_directory.join(&pool.name) });
     }
     if let Some(disk) = &observed.disk {
-        // An unused pool that the steps above delete leaves its filesystem behind.
+        // Deleting an unused pool leaves its filesystem on the disk.
         make_blank(disk, observed.disk_unused || !observed.pools.is_empty(), &mut steps)?;
     }
     Ok(steps)
@@ -187,7 +165,7 @@ fn make_blank(disk: &Disk, unused: bool, steps: &mut Vec<Step>) -> Result<(), Pl
     Ok(())
 }
 
-/// The wanted settings that differ from the present ones.
+/// Returns the desired settings that differ from the current ones.
 fn changed(wanted: &Config, found: &Config) -> Config {
     wanted
         .iter()
@@ -274,7 +252,7 @@ fn plan_projects(wanted: &Preseed, observed: &Observed, steps: &mut Vec<Step>) {
 fn plan_profiles(wanted: &Preseed, observed: &Observed, steps: &mut Vec<Step>) {
     for p in &wanted.profiles {
         let (project, name) = (p.project.clone(), p.name.clone());
-        // A new project comes with a profile `default`, which does not exist yet at the time of planning.
+        // Every project is created with a `default` profile, which may not exist yet at planning time.
         let born_with_project = name == "default";
         match observed.profiles.iter().find(|(q, f)| *q == project && f.name == name) {
             None if !born_with_project => steps.push(Step::CreateProfile {

@@ -24,7 +24,7 @@ fn wanted(spec: &EngineSpec, source: Option<&str>) -> Result<Preseed, PreseedErr
     preseed::wanted(spec, source, Readings::of(stead_incus::Dialect::Incus, "6.0.4"))
 }
 
-/// An untouched server: no pool, and empty profiles called default.
+/// A fresh server: no pool, and an empty `default` profile.
 fn untouched() -> Observed {
     Observed {
         projects: vec![Project { name: "default".into(), ..Project::default() }],
@@ -36,13 +36,13 @@ fn empty_profile(name: &str) -> Profile {
     Profile { name: name.into(), ..Profile::default() }
 }
 
-/// Applies a step to a server, as the real one would.
+/// Simulates the effect of a step on a real server.
 fn apply(server: &mut Observed, step: &Step) {
     match step.clone() {
         Step::SetConfig { config } => {
             assert!(
                 server.clustered || !config.contains_key("cluster.offline_threshold"),
-                "the engine panics"
+                "the real engine would panic"
             );
             server.config.extend(config);
         }
@@ -268,7 +268,7 @@ fn any_preseed() -> impl Strategy<Value = Value> {
 }
 
 proptest! {
-    /// After power cuts at any steps, the next plan completes, and the result is the same as without them.
+    /// After power cuts at arbitrary steps, the next plan completes and gives the same result as an uninterrupted run.
     #[test]
     fn every_interruption_is_recovered(user in any_preseed(), disk: bool, cuts in prop::collection::vec(0usize..12, 0..4)) {
         let wanted = wanted(&spec(user), disk.then_some("/dev/vdb")).unwrap();

@@ -1,6 +1,6 @@
-//! The wanted configuration of the engine: the generated preseed with the user's merged over it, as types.
+//! Builds the engine's desired configuration by merging the user's preseed over a generated one.
 //!
-//! Pure. The format is that of `incus admin init --preseed`.
+//! The format is that of `incus admin init --preseed`.
 
 use super::scalars::Readings;
 use serde::Deserialize;
@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use stead_incus::types::{Config, Devices};
 use stead_model::node::EngineSpec;
 
-/// Settings of a pool that belong to one member and are given when it joins (Incus and LXD agree).
+/// Member-specific pool settings, which a member supplies when it joins. They are the same in Incus and LXD.
 pub(super) const MEMBER_POOL_KEYS: [&str; 6] =
     ["size", "source", "source.wipe", "zfs.pool_name", "lvm.thinpool_name", "lvm.vg_name"];
-/// Settings of a network that belong to one member and are given when it joins.
+/// Member-specific network settings, which a member supplies when it joins.
 const MEMBER_NETWORK_KEYS: [&str; 5] =
     ["bridge.external_interfaces", "parent", "bgp.ipv4.nexthop", "bgp.ipv6.nexthop", "vlan"];
-/// Server settings that are each member's own; all others are the cluster's.
+/// Member-specific server settings. All others are cluster-wide.
 const MEMBER_SERVER_KEYS: [&str; 8] = [
     "cluster.https_address",
     "core.bgp_address",
@@ -27,105 +27,80 @@ const MEMBER_SERVER_KEYS: [&str; 8] = [
     "storage.images_volume",
 ];
 
-/// Whether a server setting is about a cluster as such.
+/// Returns whether a server setting configures clustering itself.
 pub fn is_of_cluster(key: &str) -> bool {
     key.starts_with("cluster.") && !MEMBER_SERVER_KEYS.contains(&key)
 }
 
-/// The user's preseed cannot be used.
+/// The user's preseed is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum PreseedError {
-    /// It does not have the format; the source names the key.
-    #[error("the engine's preseed does not have the format of `admin init --preseed`")]
+    /// The source error names the offending key.
+    #[error("the engine preseed does not match the format of `admin init --preseed`")]
     Shape(#[source] serde_json::Error),
 }
 
-/// A parsed preseed.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Preseed {
     /// Server settings.
     #[serde(deserialize_with = "texts")]
     pub config: Config,
-    /// Storage pools.
     pub storage_pools: Vec<Pool>,
-    /// Networks.
     pub networks: Vec<Network>,
-    /// Projects.
     pub projects: Vec<Project>,
-    /// Profiles.
     pub profiles: Vec<Profile>,
-    /// Accepted because preseeds for the engines' own tool have it, but not used: Stead chooses name, addresses and
-    /// token of a member.
+    /// Accepted for compatibility with the engines' own preseeds, but ignored: Stead chooses each member's name,
+    /// addresses and token.
     pub cluster: Value,
 }
 
-/// A storage pool.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pool {
-    /// Its name.
     pub name: String,
-    /// Its driver.
     pub driver: String,
-    /// Settings.
     #[serde(default, deserialize_with = "texts")]
     pub config: Config,
-    /// Description for people.
     #[serde(default)]
     pub description: String,
 }
 
-/// A network.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Network {
-    /// Its name.
     pub name: String,
-    /// Its type; the engine's default when empty.
+    /// Empty selects the engine's default type.
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// Settings.
     #[serde(default, deserialize_with = "texts")]
     pub config: Config,
-    /// Description for people.
     #[serde(default)]
     pub description: String,
-    /// Its project.
     #[serde(default = "default_project")]
     pub project: String,
 }
 
-/// A project.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Project {
-    /// Its name.
     pub name: String,
-    /// Settings.
     #[serde(default, deserialize_with = "texts")]
     pub config: Config,
-    /// Description for people.
     #[serde(default)]
     pub description: String,
 }
 
-/// A profile.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Profile {
-    /// Its name.
     pub name: String,
-    /// Settings.
     #[serde(default, deserialize_with = "texts")]
     pub config: Config,
-    /// Devices.
     #[serde(default, deserialize_with = "device_texts")]
     pub devices: Devices,
-    /// Description for people.
     #[serde(default)]
     pub description: String,
-    /// Its project.
     #[serde(default = "default_project")]
     pub project: String,
 }
@@ -141,7 +116,7 @@ fn text(v: Value) -> String {
         other => other.to_string(),
     }
 }
-/// Reads any scalar as text, as the engines' own tool does.
+/// Deserializes any scalar as a string, as `admin init` does.
 fn texts<'de, D: serde::Deserializer<'de>>(d: D) -> Result<Config, D::Error> {
     let raw = BTreeMap::<String, Value>::deserialize(d)?;
     Ok(raw.into_iter().map(|(k, v)| (k, text(v))).collect())
@@ -154,7 +129,7 @@ fn device_texts<'de, D: serde::Deserializer<'de>>(d: D) -> Result<Devices, D::Er
         .collect())
 }
 
-/// Stead's own preseed. `source`: the storage disk as the engine names it.
+/// Generates Stead's default preseed. `source` is the storage disk's device path, if there is one.
 pub fn generated(spec: &EngineSpec, source: Option<&str>) -> Value {
     let address = spec.address.to_string();
     let pool = match source {
@@ -176,10 +151,7 @@ pub fn generated(spec: &EngineSpec, source: Option<&str>) -> Value {
     })
 }
 
-/// The user's preseed merged over the generated one, its scalars as this engine's tool reads them.
-///
-/// # Errors
-/// [`PreseedError`] when the user's does not have the format.
+/// Merges the user's preseed over the generated one and converts scalars as this engine's `admin init` would.
 pub fn wanted(spec: &EngineSpec, source: Option<&str>, readings: Readings) -> Result<Preseed, PreseedError> {
     let mut merged = readings.apply(merge(generated(spec, source), spec.preseed.clone()));
     if let Value::Object(map) = &mut merged {
@@ -188,9 +160,11 @@ pub fn wanted(spec: &EngineSpec, source: Option<&str>, readings: Readings) -> Re
     Preseed::deserialize(merged).map_err(PreseedError::Shape)
 }
 
-/// `over` merged into `base`: maps key by key, lists of named objects by name (and project), anything else replaced.
-/// `null` in a map removes the key. A pool with another driver, and a device or network with a `type`, replaces ours as
-/// a whole, since their settings do not fit together.
+/// Merges `over` into `base`. Maps merge by key, lists of named objects merge by name and project, and any other value
+/// is replaced. `null` removes a key.
+///
+/// A pool with a different driver, or a device or network that sets `type`, replaces the generated one completely,
+/// because their settings are incompatible.
 pub fn merge(base: Value, over: Value) -> Value {
     match (base, over) {
         (base, Value::Null) => base,
@@ -238,7 +212,7 @@ fn merge_named(mut base: Vec<Value>, over: Vec<Value>) -> Vec<Value> {
 }
 
 impl Preseed {
-    /// Settings that a joining member provides for itself.
+    /// Returns the pool and network settings that a joining member must supply.
     pub fn member_config(&self) -> Vec<stead_incus::types::MemberConfigKey> {
         let pools =
             self.storage_pools.iter().map(|p| ("storage-pool", &p.name, &p.config, &MEMBER_POOL_KEYS[..]));
@@ -261,7 +235,7 @@ impl Preseed {
             })
             .collect()
     }
-    /// Server settings that belong to this member.
+    /// Returns the member-specific server settings.
     pub fn member_settings(&self) -> Config {
         self.config
             .iter()

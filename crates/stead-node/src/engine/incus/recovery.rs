@@ -1,13 +1,13 @@
 //! Recovers the instances in the storage disk's pool after the node has lost the engine's state.
 //!
-//! The engine formats a disk when it creates a pool, and cannot adopt an existing pool in a cluster. So it is given an
-//! empty subvolume of that disk, and never the device. Once the node is a member:
+//! The engine formats a disk when it creates a pool, and cannot adopt an existing pool in a cluster. It is therefore
+//! given an empty subvolume of the disk instead of the device. Once the node is a member:
 //!
-//! 1. the pool's source is changed to the whole filesystem, which is mounted in place of the subvolume;
+//! 1. the pool's source is changed to the entire filesystem, which is mounted in place of the subvolume;
 //! 2. the records that `stead up` moved to a placeholder member are moved back;
 //! 3. instances without a record are imported from their `backup.yaml`, as `admin recover` does.
 //!
-//! [`RECOVERY_DIRECTORY`] exists until this is done. Every step can be repeated, and none deletes data.
+//! [`RECOVERY_DIRECTORY`] exists until recovery is complete. Every step is idempotent, and none deletes data.
 
 use super::{Incus, IncusError, cluster::patiently, disk, engine, journal::Phase, preseed, reset};
 use crate::{blocking::blocking, chain, mounts};
@@ -24,15 +24,15 @@ use stead_model::{
     engine::{PARKED_SUFFIX, RECORD_TABLES, RECOVERY_DIRECTORY},
 };
 
-/// The pool on the storage disk, which is also the label of its filesystem.
+/// Name of the pool on the storage disk, which is also its filesystem label.
 const POOL: &str = "default";
-/// Where the pool is mounted during the recovery.
+/// Mount point of the pool during recovery.
 const MOUNT: &str = "/run/stead/recovery";
-/// The empty subvolume that the engine creates and uses as its pool at first.
+/// The empty subvolume that the engine initially uses as its pool.
 const PLACEHOLDER: &str = "/run/stead/recovery/.stead-recovery";
-/// The engine's default options.
+/// The engine's default btrfs mount options.
 const MOUNT_OPTIONS: &str = "user_subvol_rm_allowed";
-/// The engine reads the `backup.yaml` of every instance.
+/// Generous, because the engine reads every instance's `backup.yaml`.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Incus {
@@ -40,13 +40,13 @@ impl Incus {
         self.directory.join(RECOVERY_DIRECTORY)
     }
 
-    /// The source for the engine's pool while a recovery is in progress.
+    /// Returns the pool source to use while a recovery is in progress.
     pub(super) fn recovery_source(&self) -> Option<&'static Path> {
         self.marker().exists().then_some(Path::new(PLACEHOLDER))
     }
 
-    /// Begins or resumes a recovery if the storage disk has a pool with data that the engine does not know. Call it
-    /// before the daemon starts. Blocks.
+    /// Starts or resumes recovery if the storage disk has a pool with data that the engine has no record of. Call this
+    /// before the daemon starts. Blocks on I/O.
     pub(super) fn prepare_recovery(&self) -> io::Result<()> {
         let Some(device) = self.device() else { return Ok(()) };
         let is_new = matches!(self.journal.read(), Phase::Fresh | Phase::Starting);
@@ -64,7 +64,7 @@ impl Incus {
         fs::create_dir_all(MOUNT)?;
         mounts::mount_filesystem(&device.to_string_lossy(), Path::new(MOUNT), "btrfs", &[], MOUNT_OPTIONS)?;
         if !["containers", "custom", "images"].iter().all(|name| Path::new(MOUNT).join(name).is_dir()) {
-            // Another program's filesystem: bootstrap reports it.
+            // This is not an engine's pool. Bootstrap reports the error.
             return Ok(unmount(MOUNT, UnmountFlags::empty())?);
         }
         self.handle.note(
@@ -74,7 +74,8 @@ impl Incus {
         fs::create_dir_all(self.marker())
     }
 
-    /// Whether the preseed leaves the source of the pool to Stead, and names no device itself: the engine would format it.
+    /// Returns whether the preseed uses Stead's pool source and does not name the device directly, in which case the
+    /// engine would format it.
     fn uses_generated_pool(&self) -> bool {
         let merged =
             preseed::merge(preseed::generated(&self.spec, Some(PLACEHOLDER)), self.spec.preseed.clone());
@@ -85,12 +86,12 @@ impl Incus {
             && !pools.iter().any(|pool| fs::canonicalize(source(pool)).ok() == own)
     }
 
-    /// Completes a recovery, if there is one. The node must be an online member.
+    /// Completes a recovery in progress, if any. The node must be an online member.
     pub(super) async fn finish_recovery(&self) -> Result<(), IncusError> {
         let Some(device) = self.recovery_source().and_then(|_| self.device()) else { return Ok(()) };
         let failed = |source| IncusError::Recovery { device: device.clone(), source };
         let uuid = disk::btrfs_uuid(&device).ok_or_else(|| failed(io::ErrorKind::InvalidData.into()))?;
-        let member = self.ask_server().await.map_err(engine("look at this member"))?.environment.server_name;
+        let member = self.ask_server().await.map_err(engine("read this member's server info"))?.environment.server_name;
         let own = format!("(SELECT id FROM nodes WHERE name='{}')", member.replace('\'', "''"));
         self.sql(&format!(
             "UPDATE storage_pools_config SET value='{uuid}' WHERE value='{PLACEHOLDER}' AND node_id={own}"
@@ -109,18 +110,18 @@ impl Incus {
         }
         let marker = self.marker();
         let cleaned = blocking(move || {
-            // It has only empty directories. The removal stops at the first file.
+            // The placeholder holds only empty directories, and removal would stop at any file.
             let _ = reset::remove_pool(Path::new(PLACEHOLDER));
             let _ = unmount(MOUNT, UnmountFlags::DETACH);
             fs::remove_dir(marker)
         });
         cleaned.await.map_err(failed)?;
-        self.handle.note(EventKind::Engine, "engine: the pool on the storage disk is recovered");
+        self.handle.note(EventKind::Engine, "engine: recovered the pool on the storage disk");
         self.recovered.notify_one();
         Ok(())
     }
 
-    /// Moves the records from the placeholder member to the member with the id `own`, then deletes the placeholder.
+    /// Moves the records from the placeholder member to the member with ID `own`, then deletes the placeholder.
     async fn take_back_records(&self, own: &str) -> Result<(), IncusError> {
         let parked = format!("name='{}{PARKED_SUFFIX}'", self.node);
         let tables = self.sql("SELECT name FROM sqlite_master WHERE type='table'").await?;
@@ -138,7 +139,7 @@ impl Incus {
         self.sql(&format!("DELETE FROM nodes WHERE {parked}")).await.map(drop)
     }
 
-    /// Imports the instances and volumes of the pool that have no record.
+    /// Imports the pool's instances and volumes that have no database record.
     async fn import_unknown(&self) -> Result<(), String> {
         let call = async |action: &str| {
             let pools = json!({ "pools": [{ "name": POOL, "driver": "btrfs" }] });
@@ -149,7 +150,7 @@ impl Incus {
         let list = |key: &str| found[key].as_array().map_or(&[][..], Vec::as_slice);
         let missing: Vec<&str> = list("DependencyErrors").iter().filter_map(Value::as_str).collect();
         if !missing.is_empty() {
-            return Err(format!("the cluster lacks {}", missing.join(", ")));
+            return Err(format!("the cluster is missing {}", missing.join(", ")));
         }
         if !list("UnknownVolumes").is_empty() {
             call("import").await?;
@@ -159,11 +160,11 @@ impl Incus {
 
     async fn sql(&self, query: &str) -> Result<Value, IncusError> {
         let request = requests::server::sql("global", query);
-        patiently(|| self.client.fetch(&request)).await.map_err(engine("recover the records of the pool"))
+        patiently(|| self.client.fetch(&request)).await.map_err(engine("recover the pool's database records"))
     }
 }
 
-/// Mounts the whole filesystem as the engine's pool, in place of the placeholder.
+/// Mounts the entire filesystem as the engine's pool, in place of the placeholder.
 fn mount_pool(device: &Path, directory: &Path) -> io::Result<()> {
     let target = directory.join("storage-pools").join(POOL);
     loop {
@@ -177,7 +178,7 @@ fn mount_pool(device: &Path, directory: &Path) -> io::Result<()> {
     mounts::mount_filesystem(&device.to_string_lossy(), &target, "btrfs", &[], MOUNT_OPTIONS)
 }
 
-/// Creates the links from the engine's directory to each instance in the pool (`ensureInstanceSymlink` in both engines).
+/// Links each instance in the pool into the engine's state directory, like `ensureInstanceSymlink` in both engines.
 fn link_instances(directory: &Path, dialect: Dialect) -> io::Result<()> {
     for kind in ["containers", "containers-snapshots", "virtual-machines", "virtual-machines-snapshots"] {
         let is_lxd_snapshot = kind == "containers-snapshots" && dialect == Dialect::Lxd;

@@ -1,8 +1,8 @@
-//! Resets an engine that was interrupted while it formed or joined a cluster, so that it starts over.
+//! Resets an engine that was interrupted while forming or joining a cluster.
 //!
-//! A server killed while it joins or initialises can come back with a local database that names a cluster which does
-//! not know it; no API undoes that. According to the journal nobody has used the engine yet, so its database may be
-//! deleted. Files anywhere in its storage pools show the contrary: then nothing is touched.
+//! Such a server can restart with a local database that refers to a cluster which has no record of it, and no API call
+//! undoes that. The journal shows that the engine was never used, so its database can be deleted. As a safeguard,
+//! nothing is touched if any storage pool contains files.
 
 use super::{daemon, disk};
 use crate::blocking::blocking;
@@ -19,40 +19,34 @@ use std::{
 /// The engine could not be reset.
 #[derive(Debug, thiserror::Error)]
 pub enum ResetError {
-    /// It may contain data.
+    /// A pool may contain user data.
     #[error(
-        "storage pools of the half-formed engine contain files ({0}), so it is left unchanged: move them away"
+        "the partially initialised engine was left unchanged because a storage pool contains files ({0}): \
+         move them elsewhere"
     )]
     InUse(PathBuf),
-    /// A file operation failed.
     #[error("cannot {action} {path}")]
     File {
-        /// What was tried.
         action: &'static str,
-        /// On what.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// Another program listens on the socket.
-    #[error("process {pid}, which listens on the engine's socket, is {name:?}, not an engine")]
+    #[error("the engine's socket is held by process {pid} ({name:?}), which is not an engine")]
     NotEngine {
-        /// Process.
         pid: i32,
-        /// Name of its executable.
+        /// The process's executable name.
         name: String,
     },
-    /// A process does not end.
-    #[error("engine process {0} does not end")]
+    #[error("engine process {0} did not exit after SIGKILL")]
     Alive(i32),
 }
 
-/// Stops the daemon, discards its database and cluster certificate, and removes its empty pools. The supervisor starts
-/// it again.
+/// Kills the daemon, discards its database and cluster certificate, and removes its empty pools. The supervisor then
+/// restarts the daemon.
 ///
 /// # Errors
-/// [`ResetError`]; after [`ResetError::InUse`] and [`ResetError::NotEngine`] nothing has changed.
+/// Nothing has been changed if the error is [`ResetError::InUse`] or [`ResetError::NotEngine`].
 pub async fn reset(socket: &Path, directory: &Path) -> Result<(), ResetError> {
     let (socket, owned) = (socket.to_owned(), directory.to_owned());
     let (stopped, discarded) = blocking(move || stop_and_discard(&socket, &owned)).await?;
@@ -66,7 +60,8 @@ pub async fn reset(socket: &Path, directory: &Path) -> Result<(), ResetError> {
     .await
 }
 
-/// Returns the processes that were stopped and must now end, and whether the database could be discarded. Blocks.
+/// Suspends the daemon and discards its database. Returns the suspended PIDs, which the caller must kill, and the
+/// result of discarding. Blocks on I/O.
 fn stop_and_discard(
     socket: &Path,
     directory: &Path,
@@ -77,8 +72,8 @@ fn stop_and_discard(
         }
     }
     refuse_strangers(socket)?;
-    // Stopped, not killed: it must not write while its files are removed, and a dead one would be started again. A
-    // process started before the database was gone has seen it, so there is one more round.
+    // Use SIGSTOP: the daemon must not write while its files are removed, and a killed one would be restarted. Repeat
+    // if a new process appeared, because it may have opened the old database.
     let mut stopped = BTreeSet::new();
     let discarded = loop {
         let daemons = daemon::running(directory);
@@ -97,12 +92,12 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ResetE
     move |source| ResetError::File { action, path, source }
 }
 
-/// Entries of a directory; empty when it does not exist.
+/// Lists a directory, or returns nothing if it does not exist.
 pub fn entries(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|e| e.path()).collect()
 }
 
-/// Refuses when a program other than an engine listens on the engine's socket.
+/// Fails if a process other than an engine listens on the engine's socket.
 fn refuse_strangers(socket: &Path) -> Result<(), ResetError> {
     let Ok(pid) = daemon::listener(socket) else { return Ok(()) };
     let pid = pid.as_raw_nonzero().get();
@@ -112,11 +107,9 @@ fn refuse_strangers(socket: &Path) -> Result<(), ResetError> {
     }
 }
 
-/// Moves the database aside in one step, then deletes it: a crash in between leaves either the old state, from which
-/// this is repeated, or a fresh one. The daemon must be stopped.
+/// Deletes the database and the cluster certificate. The daemon must be stopped.
 ///
-/// # Errors
-/// Those of moving and deleting.
+/// The database is renamed first, so a crash leaves either the old state, which is reset again, or a fresh one.
 pub fn discard(directory: &Path) -> Result<(), ResetError> {
     for name in ["cluster.crt", "cluster.key", "cluster.ca"] {
         let path = directory.join(name);
@@ -131,23 +124,20 @@ pub fn discard(directory: &Path) -> Result<(), ResetError> {
         _ => {}
     }
     match fs::rename(&database, &aside) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed("move aside", &database)(e)),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(failed("rename", &database)(e)),
         _ => {}
     }
     let _ = fs::remove_dir_all(&aside);
     Ok(())
 }
 
-/// Unmounts and removes the remains of a pool without files.
-///
-/// # Errors
-/// It contains files, or its disk is in use.
+/// Unmounts and removes a pool. Fails if it contains files or its disk is busy.
 pub fn remove_pool(pool: &Path) -> io::Result<()> {
     loop {
         match unmount(pool, UnmountFlags::empty()) {
             // There may be another mount underneath.
             Ok(()) => {}
-            // Not a mount point: a pool of plain directories.
+            // Not a mount point, as with the `dir` driver.
             Err(rustix::io::Errno::INVAL) => break,
             Err(rustix::io::Errno::NOENT) => return Ok(()),
             Err(e) => return Err(e.into()),
@@ -156,7 +146,7 @@ pub fn remove_pool(pool: &Path) -> io::Result<()> {
     remove_directories(pool)
 }
 
-/// Removes a tree of directories; fails at the first file, having removed none.
+/// Removes a tree of empty directories. Fails at the first file and never removes one.
 fn remove_directories(tree: &Path) -> io::Result<()> {
     for entry in fs::read_dir(tree)? {
         remove_directories(&entry?.path())?;
@@ -182,7 +172,7 @@ mod tests {
         for gone in
             ["database", "database.half-formed", "cluster.crt", "cluster.key", "storage-pools/default"]
         {
-            assert!(!at(gone).exists(), "{gone} is still there");
+            assert!(!at(gone).exists(), "{gone} still exists");
         }
         assert!(at("server.crt").exists() && at("images").exists());
     }

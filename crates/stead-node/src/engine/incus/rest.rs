@@ -1,5 +1,7 @@
-//! Stops the instances of a member while its cluster is whole. A daemon that is shut down does so, too, but asks the cluster's
-//! database for it; when all members are shut down at once, those that end last have no quorum, wait, and kill.
+//! Stops a member's instances while the cluster still has quorum.
+//!
+//! The daemon also stops them at shutdown, but needs the cluster database to do so. When all members shut down
+//! together, the last ones have no quorum, so they time out and kill their instances.
 
 use super::{IncusError, engine};
 use futures_util::{StreamExt, stream};
@@ -10,16 +12,13 @@ use stead_incus::{
     types::{Config, Devices, Instance},
 };
 
-/// Instances that are stopped at the same time.
+/// Number of instances that are stopped concurrently.
 const AT_ONCE: usize = 8;
-/// How long an instance may take to shut down, unless it says so itself (`boot.host_shutdown_timeout`).
+/// Default shutdown timeout, which `boot.host_shutdown_timeout` overrides.
 const STOP_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Stops the instances of a member in the order of their `boot.stop.priority`, highest first, and has them run again when the
-/// engine starts. What does not stop is left to the daemon.
-///
-/// # Errors
-/// They cannot be listed.
+/// Stops a member's instances in descending `boot.stop.priority` order and marks them to start with the engine.
+/// Instances that fail to stop are left to the daemon.
 pub async fn instances_of(client: &Client, member: &str) -> Result<(), IncusError> {
     let all = client.instances().await.map_err(engine("list instances"))?;
     for (_, turn) in turns(all, member) {
@@ -29,8 +28,8 @@ pub async fn instances_of(client: &Client, member: &str) -> Result<(), IncusErro
     Ok(())
 }
 
-/// The instances to stop, by priority. An ephemeral one would be deleted, and one with another action than a shutdown is the
-/// daemon's to stop.
+/// Groups the instances to stop by priority. Skips ephemeral instances, which would be deleted, and instances with
+/// another `boot.host_shutdown_action`, which the daemon handles.
 fn turns(all: Vec<Instance>, member: &str) -> BTreeMap<Reverse<i64>, Vec<Instance>> {
     let says = |i: &Instance, key: &str| i.expanded_config.get(key).cloned().unwrap_or_default();
     let mut turns = BTreeMap::<_, Vec<_>>::new();

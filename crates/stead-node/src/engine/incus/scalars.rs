@@ -1,24 +1,24 @@
-//! What the engine's own tool makes of a scalar of a preseed, by engine and version.
+//! Converts preseed scalars to strings exactly as each engine version's `admin init --preseed` does.
 //!
-//! Measured on `admin init --preseed` of LXD 5.0.2, Incus 6.0.4 and 7.0.2. They read YAML into Go's values: where the
-//! target is text the file's characters arrive, else a number or boolean is read and printed again. Pure.
+//! The rules were measured on LXD 5.0.2, Incus 6.0.4 and Incus 7.0.2. These decode YAML into Go values. A string field
+//! receives the original text, while an untyped field is parsed as a number or boolean and formatted again.
 
 use serde_json::{Map, Value};
 use stead_incus::Dialect;
 use stead_model::preseed::Written;
 
-/// How the scalars of one section are read.
+/// How the scalars in one section are decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reading {
-    /// As text.
+    /// The text is kept as written.
     Text,
-    /// YAML 1.1, numbers printed by Go's `%v`.
+    /// YAML 1.1, with numbers formatted by Go's `%v`.
     Yaml11,
-    /// YAML 1.2 with octal numbers as in 1.1; whole numbers printed without an exponent.
+    /// YAML 1.2 plus YAML 1.1's octal numbers. Whole numbers are formatted without an exponent.
     Yaml12,
 }
 
-/// How one engine's tool reads a preseed.
+/// How one engine version decodes each section of a preseed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Readings {
     /// Server settings.
@@ -30,7 +30,8 @@ pub struct Readings {
 }
 
 impl Readings {
-    /// Of an engine and its version. Incus has read settings into values since 6.18, devices since 6.20.
+    /// Returns the rules for an engine version. Incus decodes settings as untyped values since 6.18, and devices since
+    /// 6.20.
     pub fn of(dialect: Dialect, version: &str) -> Self {
         use Reading::{Text, Yaml11, Yaml12};
         let mut numbers = version.split(['.', '-', '~']).map(|n| n.parse::<u32>().unwrap_or(0));
@@ -43,7 +44,7 @@ impl Readings {
         }
     }
 
-    /// The preseed with every scalar as the text that the engine is sent.
+    /// Replaces every scalar in the preseed with the string that the engine would receive.
     pub fn apply(self, mut preseed: Value) -> Value {
         let Value::Object(sections) = &mut preseed else { return preseed };
         for (key, section) in sections.iter_mut() {
@@ -76,7 +77,7 @@ fn settle(settings: &mut Map<String, Value>, reading: Reading) {
     settings.values_mut().for_each(|value| settle_one(value, reading));
 }
 
-/// Leaves alone what is no scalar: reading the preseed into its types refuses it with its key.
+/// Converts one scalar. Other values are left for deserialization to reject, which reports their key.
 fn settle_one(value: &mut Value, reading: Reading) {
     if !value.is_null()
         && let Ok(written) = serde_json::from_value::<Written>(value.clone())
@@ -109,7 +110,8 @@ enum Scalar {
     Float(f64),
 }
 
-/// What plain text is other than text. Dates are text: LXD sends them so, and Incus since 6.18 refuses them.
+/// Parses an unquoted scalar as a boolean or number. Dates stay strings: LXD sends them unchanged, and Incus rejects
+/// them since 6.18.
 fn read(text: &str, reading: Reading) -> Option<Scalar> {
     let is = |words: &[&str]| {
         let capital = |w: &str| w[..1].to_uppercase() + &w[1..];
@@ -131,7 +133,8 @@ fn read(text: &str, reading: Reading) -> Option<Scalar> {
     integer(&digits).map(Scalar::Int).or_else(|| float(&digits).map(Scalar::Float))
 }
 
-/// As Go's `strconv.ParseInt` and `ParseUint` with base 0: the prefix says the base, and `0` alone means octal.
+/// Parses like Go's `strconv.ParseInt` and `ParseUint` with base 0: a prefix selects the base, and a leading `0` means
+/// octal.
 fn integer(text: &str) -> Option<i128> {
     let (signed, negative, rest) = match text.as_bytes().first()? {
         b'-' => (true, true, &text[1..]),
@@ -145,7 +148,7 @@ fn integer(text: &str) -> Option<i128> {
         [b'0', _, ..] => (8, &rest[1..]),
         _ => (10, rest),
     };
-    // `from_str_radix` takes signs itself.
+    // `from_str_radix` would accept a second sign.
     if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_alphanumeric()) {
         return None;
     }
@@ -162,13 +165,13 @@ fn float(text: &str) -> Option<f64> {
     text.parse::<f64>().ok().filter(|f| known && f.is_finite())
 }
 
-/// A whole number in the range of 64 bits.
+/// Returns `f` as an integer if it is whole and fits in an `i64`.
 fn whole(f: f64) -> Option<i64> {
     let range = -9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0;
     (range.contains(&f) && f.fract() == 0.0).then_some(f as i64)
 }
 
-/// As Go prints it by `%v`: the fewest digits that are exact, with an exponent from 10^6 on and below 10^-4.
+/// Formats like Go's `%v`: the shortest exact digits, with an exponent at 10^6 and above or below 10^-4.
 fn shortest(f: f64) -> String {
     if f.is_nan() {
         return "NaN".to_owned();
@@ -187,7 +190,7 @@ fn shortest(f: f64) -> String {
     }
 }
 
-/// See [`shortest`].
+/// See [`format_like_go`].
 const EXPONENT_FROM: i32 = 6;
 
 #[cfg(test)]
@@ -195,7 +198,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Plain text, and what LXD 5.0.2 and Incus 7.0.2 send of it as a server setting. Incus 6.0.4 sends the text itself.
+    /// Unquoted text, and the server setting that LXD 5.0.2 and Incus 7.0.2 send for it. Incus 6.0.4 sends the text
+    /// unchanged.
     const MEASURED: &[(&str, &str, &str)] = &[
         ("1.50", "1.5", "1.5"),
         ("0755", "493", "493"),

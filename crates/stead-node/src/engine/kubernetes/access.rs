@@ -1,4 +1,4 @@
-//! Access for kubectl and everything that reads a kubeconfig.
+//! Builds the kubeconfig that operators use with kubectl and other clients.
 
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -7,10 +7,10 @@ use stead_model::{
     agent::{Access, AccessFile, AccessRequest, CLIENT_CERTIFICATE, CLIENT_KEY},
 };
 
-/// Name of the file.
 pub const KUBECONFIG: &str = "kubeconfig";
 
-/// A kubeconfig with one cluster, whose user presents the certificate beside the file. `ca`: the cluster's, PEM.
+/// Builds a kubeconfig with one cluster. The client certificate and key are expected next to the file. `ca` is the
+/// cluster CA in PEM format.
 pub fn configuration(request: &AccessRequest, ca: &str) -> Access {
     use base64::{Engine as _, engine::general_purpose::STANDARD};
     let name = request.cluster.as_str();
@@ -21,13 +21,13 @@ pub fn configuration(request: &AccessRequest, ca: &str) -> Access {
             "server": format!("https://{}", request.address),
         } }],
         "contexts": [{ "name": name, "context": { "cluster": name, "user": name } }],
-        // Relative to the file.
+        // These paths are relative to the kubeconfig.
         "users": [{ "name": name, "user": { "client-certificate": CLIENT_CERTIFICATE, "client-key": CLIENT_KEY } }],
     });
     let path = request.directory.join(KUBECONFIG).to_string_lossy().into_owned();
     Access {
         environment: BTreeMap::from([(EngineFacts::KUBERNETES.client_variable.to_owned(), path)]),
-        // JSON is YAML; kubectl rewrites the file in its own style when it changes it.
+        // JSON is valid YAML, and kubectl reformats the file when it next changes it.
         files: vec![AccessFile {
             name: KUBECONFIG.into(),
             mode: 0o600,

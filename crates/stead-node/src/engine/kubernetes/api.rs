@@ -1,7 +1,7 @@
-//! A small client of HTTPS services that speak JSON: the Kubernetes API and etcd's gateway.
+//! A small JSON-over-HTTPS client for the Kubernetes API and etcd's gRPC gateway.
 //!
-//! Owns connections, time limits and errors. Does not know resources: paths and documents are the caller's. A whole client
-//! library would be larger than the node's program.
+//! It handles connections, timeouts and errors, and leaves paths and documents to the caller. A full client library
+//! would be larger than the rest of `stead-node`.
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
@@ -28,61 +28,50 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-/// Time limit of a connection with its handshake.
+/// Timeout for connecting, including the TLS handshake.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
-/// Time limit of an answer: a busy API server takes a second or two.
+/// Timeout for a response. A busy API server takes a second or two.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(15);
-/// Longest answer read, in bytes: the pods of a large cluster.
+/// Maximum response size, in bytes. It must fit the pod list of a large cluster.
 const MAX_ANSWER: usize = 64 << 20;
-/// Longest event of a watch, in bytes; etcd refuses objects over 1.5 MiB.
+/// Maximum size of a watch event, in bytes. etcd rejects objects over 1.5 MiB.
 const MAX_EVENT: usize = 4 << 20;
-/// A watch is begun again after this many seconds, so that one whose server vanished ends.
+/// Watches are restarted after this many seconds, so that a dead server is eventually detected.
 const WATCH_SECONDS: u32 = 240;
-/// Pause after a failed watch.
+/// Delay before a watch is restarted.
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
 
 /// A request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
-    /// The server answered with an error.
+    /// The server responded with an error status.
     #[error("{method} {path}: {message} ({code})")]
     Status {
-        /// HTTP method.
         method: Method,
-        /// Path with its query.
         path: String,
-        /// HTTP status.
         code: u16,
-        /// The server's words.
         message: String,
     },
-    /// There was no answer.
-    #[error("{method} {path} at {address} had no answer")]
+    #[error("no response from {address} to {method} {path}")]
     NoAnswer {
-        /// HTTP method.
         method: Method,
-        /// Path with its query.
         path: String,
-        /// The server.
         address: SocketAddr,
-        /// Why.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The certificates cannot be read or used.
-    #[error("the certificates for {0} are unusable")]
+    #[error("cannot load the client certificate for {0}")]
     Identity(SocketAddr, #[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl ApiError {
-    /// The HTTP status, if the server answered.
+    /// Returns the HTTP status, if the server responded.
     pub fn code(&self) -> Option<u16> {
         match self {
             Self::Status { code, .. } => Some(*code),
             _ => None,
         }
     }
-    /// Whether what was asked for does not exist.
     pub fn is_missing(&self) -> bool {
         self.code() == Some(404)
     }
@@ -90,19 +79,19 @@ impl ApiError {
 
 type Sender = SendRequest<Full<Bytes>>;
 
-/// The body of a change, by its media type.
+/// The type of a patch request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patch {
-    /// Keys are replaced, nulls remove.
+    /// JSON merge patch: keys are replaced, and `null` removes a key.
     Merge,
-    /// Server-side apply as the manager `stead`, which takes over contested fields.
+    /// Server-side apply as field manager `stead`, forcing conflicts.
     Apply,
 }
 
-/// Reads the identity with which a connection is made: it is renewed while the client lives.
+/// Loads the client identity. It is called for each connection, because certificates are renewed at run time.
 pub type Credentials = fn() -> Result<Identity, (PathBuf, io::Error)>;
 
-/// A client of one server. Clones share its idle connection.
+/// A client for one server. Clones share one idle connection.
 #[derive(Clone)]
 pub struct Api {
     address: SocketAddr,
@@ -112,44 +101,32 @@ pub struct Api {
 
 impl std::fmt::Debug for Api {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Api({})", self.address)
+        write!(f, "ApiClient({})", self.address)
     }
 }
 
 impl Api {
-    /// A client with these credentials. The server's certificate must have the address that is connected to.
+    /// Creates a client. The server's certificate must be valid for `address`.
     pub fn new(address: SocketAddr, credentials: Credentials) -> Self {
         Self { address, credentials, idle: Arc::default() }
     }
 
     /// Reads a resource or a list.
-    ///
-    /// # Errors
-    /// [`ApiError`]; [`ApiError::is_missing`] when there is none.
     pub async fn get(&self, path: &str) -> Result<Value, ApiError> {
         self.call(Method::GET, path, None, "").await
     }
 
-    /// Creates a resource, or calls an action.
-    ///
-    /// # Errors
-    /// [`ApiError`].
+    /// Creates a resource or invokes an action.
     pub async fn post(&self, path: &str, document: &Value) -> Result<Value, ApiError> {
         self.call(Method::POST, path, Some(document), "application/json").await
     }
 
     /// Replaces a resource.
-    ///
-    /// # Errors
-    /// [`ApiError`].
     pub async fn put(&self, path: &str, document: &Value) -> Result<Value, ApiError> {
         self.call(Method::PUT, path, Some(document), "application/json").await
     }
 
-    /// Changes a resource; [`Patch::Apply`] creates it when it is missing.
-    ///
-    /// # Errors
-    /// [`ApiError`].
+    /// Patches a resource. [`Patch::Apply`] creates it if it is missing.
     pub async fn patch(&self, path: &str, patch: Patch, document: &Value) -> Result<Value, ApiError> {
         match patch {
             Patch::Merge => {
@@ -163,9 +140,6 @@ impl Api {
     }
 
     /// Deletes a resource.
-    ///
-    /// # Errors
-    /// [`ApiError`]; [`ApiError::is_missing`] when there was none.
     pub async fn delete(&self, path: &str) -> Result<Value, ApiError> {
         self.call(Method::DELETE, path, None, "").await
     }
@@ -191,7 +165,7 @@ impl Api {
             Ok(value)
         };
         match exchange(kept).await {
-            // The server may have closed an idle connection meanwhile.
+            // The server may have closed the idle connection.
             Err(ApiError::NoAnswer { .. }) if again => exchange(None).await,
             done => done,
         }
@@ -218,7 +192,7 @@ impl Api {
             let stream = tls.connect(name, tcp).await?;
             let (sender, connection) =
                 http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-            // The request that meets an error of the connection reports it.
+            // Connection errors surface in the request that hits them.
             tokio::spawn(connection);
             Ok(sender)
         };
@@ -252,7 +226,7 @@ impl Api {
         }
     }
 
-    /// The answer's document; `null` when it is not JSON, as that of `/readyz`.
+    /// Reads the response body as JSON. Returns `null` for other content, such as that of `/readyz`.
     async fn read(&self, answer: Response<Incoming>, method: &Method, path: &str) -> Result<Value, ApiError> {
         let code = answer.status();
         let whole = timeout(ANSWER_PATIENCE, Limited::new(answer.into_body(), MAX_ANSWER).collect()).await;
@@ -271,13 +245,13 @@ impl Api {
         Err(ApiError::Status { method, path, code: code.as_u16(), message })
     }
 
-    /// Keeps `see` informed of a list: calls it with all items at first and after every change. Never ends; failures are
-    /// tried again. `selector` is a query of the list, such as `fieldSelector=…`, or empty.
+    /// Lists and watches a collection forever, retrying on errors. Calls `on_change` with all items initially and after
+    /// each change. `selector` is a query such as `fieldSelector=…`, or empty.
     pub async fn follow(&self, list: &str, selector: &str, mut see: impl FnMut(&Items) + Send) {
         loop {
             if let Ok(mut items) = self.list(list, selector).await {
                 see(&items);
-                // Ends when the server ends it, or when a change was missed.
+                // Returns when the server closes the watch or the resource version has expired.
                 let _ = self.watch(list, selector, &mut items, &mut see).await;
             }
             sleep(WATCH_PAUSE).await;
@@ -338,16 +312,15 @@ impl Api {
     }
 }
 
-/// A list as it is now.
+/// The current contents of a watched collection.
 #[derive(Debug, Clone, Default)]
 pub struct Items {
     version: String,
-    /// The resources.
     pub all: Vec<Value>,
 }
 
 impl Items {
-    /// Takes in an event of a watch. Returns whether it changed something; `None` when the watch cannot go on.
+    /// Applies a watch event. Returns whether the items changed, or `None` if the watch must be restarted.
     fn take(&mut self, line: &[u8]) -> Option<bool> {
         let mut event: Value = serde_json::from_slice(line).ok()?;
         let object = event["object"].take();
@@ -366,7 +339,7 @@ impl Items {
                 }
                 Some(true)
             }
-            // The version is too old, or the server is in trouble.
+            // An ERROR event, usually because the resource version has expired.
             _ => None,
         }
     }

@@ -1,12 +1,12 @@
-//! Backups: a snapshot of the database with the cluster's keys, and a control plane that begins again from one.
+//! Backs up etcd together with the cluster's keys, and restores a control plane from such a backup.
 //!
 //! ```text
-//! backup/{snapshot.db, keys.json}     written by `back_up`, or put here by the operator
-//!   -> next/{member, keys.json}       made from it while everything still runs: a damaged backup changes nothing
-//!   -> everything stops; the database moves to replaced/, the one of next/ takes its place
+//! backup/{snapshot.db, keys.json}    written by `back_up`, or copied here by the operator
+//! -> next/{member, keys.json}        prepared while the cluster runs, so a damaged backup changes nothing
+//! -> components stop; the database moves to replaced/, and the one in next/ takes its place
 //! ```
-//! The phase says that the last step has begun, and each of its parts may be done again: a power cut in its middle is gone
-//! on from at the next boot. `replaced/` stays until the next time.
+//! [`Phase::Restoring`] records that the last step has started. That step is idempotent, so it resumes at the next boot
+//! after a power loss. `replaced/` is kept until the next restore.
 
 use super::{
     API_PATIENCE, Member,
@@ -30,20 +30,20 @@ use stead_model::format;
 use stead_os::Program;
 use tokio::time::timeout;
 
-/// Directories beside [`BACKUP`].
+/// Directories next to [`BACKUP`].
 const NEXT: &str = "next";
 const REPLACED: &str = "replaced";
-/// The parts of a backup.
+/// The files of a backup.
 const SNAPSHOT: &str = "snapshot.db";
 const KEYS: &str = "keys.json";
-/// The database in its directory.
+/// The subdirectory of etcd's data directory that holds the database.
 pub const DATABASE: &str = "member";
 
-/// Time for etcd's tools: etcd holds 8 GiB at most.
+/// Timeout for etcd's tools, sized for etcd's maximum database size of 8 GiB.
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Member {
-    /// Writes a backup of the cluster, in place of the last.
+    /// Writes a backup of the cluster, replacing the previous one.
     pub(super) async fn back_up(&self) -> Result<(), KubernetesError> {
         self.admin()?;
         let keys = blocking(install::keys).await?;
@@ -62,10 +62,10 @@ impl Member {
             .arg(format!("--key={pki}/apiserver-etcd-client.key"))
             .args(["snapshot", "save"])
             .arg(&snapshot);
-        self.tool("save the database", &save).await
+        self.tool("save an etcd snapshot", &save).await
     }
 
-    /// Makes the cluster again from the backup, with this node as its only member. Returns once its API answers.
+    /// Restores the cluster from the backup, with this node as its only member. Returns once the API server responds.
     pub(super) async fn begin_from_backup(self: &Arc<Self>) -> Result<(), KubernetesError> {
         self.admin()?;
         {
@@ -85,11 +85,11 @@ impl Member {
         }
         let me = Arc::clone(self);
         tokio::spawn(async move { me.begin().await });
-        let (what, why) = ("the restored control plane is not up", self.last_seen().detail);
+        let (what, why) = ("the restored control plane to start", self.last_seen().detail);
         Err(KubernetesError::Late { what, patience: API_PATIENCE, why })
     }
 
-    /// Makes everything that takes the place of what there is.
+    /// Prepares the new database and keys in `next/` without touching the running cluster.
     async fn prepare_backup(&self) -> Result<(), KubernetesError> {
         let (backup, next) = (self.directory.join(BACKUP), self.directory.join(NEXT));
         let (folder, old, to) = (next.clone(), self.directory.join(REPLACED), next.clone());
@@ -99,7 +99,7 @@ impl Member {
             let keys: pki::ClusterKeys = format::decode(text).map_err(|e| (keys, e.into()))?;
             remove(&folder)?;
             renew(&old)?;
-            // Of a node that never was a member there are none.
+            // A node that was never a member has no keys.
             if let Ok(present) = install::keys() {
                 write_keys(&old, &present)?;
             }
@@ -109,8 +109,8 @@ impl Member {
         let context = self.context(true);
         let member = context.database_member();
         let peer = member.split_once('=').map_or(member.as_str(), |(_, peer)| peer);
-        // Clients that followed the old database must not take what they have seen for newer than what there is. Each write
-        // counts for one, so milliseconds grow faster, also from one return to the next.
+        // Clients must not mistake resource versions from the old database for newer ones. Bump the revision by the
+        // current time in milliseconds, which grows faster than etcd's writes, even across repeated restores.
         let revisions = now().unix_timestamp_nanos() / 1_000_000;
         let make = Program::new("etcdutl")
             .args(["snapshot", "restore"])
@@ -121,11 +121,11 @@ impl Member {
             .arg(format!("--bump-revision={revisions}"))
             .arg("--mark-compacted")
             .arg(format!("--data-dir={}", next.display()));
-        self.tool("read the backup's database", &make).await?;
+        self.tool("restore the etcd snapshot", &make).await?;
         Ok(blocking(move || write_keys(&to, &keys)).await?)
     }
 
-    /// Lets what was made from the backup take the place of what there is, and starts as that.
+    /// Replaces the database and keys with the prepared ones, then starts the control plane.
     pub(super) async fn take_backup(self: &Arc<Self>, memory: Memory) -> Result<(), KubernetesError> {
         let directory = self.directory.clone();
         blocking(move || take(&directory)).await?;
@@ -135,17 +135,17 @@ impl Member {
         self.come_back(memory).await
     }
 
-    /// Ends the membership of this node, whose cluster is made again elsewhere.
+    /// Discards this node's membership because its cluster is being restored on another node.
     pub(super) async fn leave(&self) -> Result<(), KubernetesError> {
         let _forming = self.forming.lock().await;
         self.stop_all().await;
         self.forget().await?;
         self.forget_services().await;
-        self.wait_for_ticket("was reset; waits for a join ticket");
+        self.wait_for_ticket("the node was reset; waiting for a join token");
         Ok(())
     }
 
-    /// Removes kube-proxy's rules. It takes those of another cluster for its own, and then changes none of them.
+    /// Deletes kube-proxy's nftables rules. kube-proxy would otherwise treat the old cluster's rules as up to date.
     async fn forget_services(&self) {
         for family in ["ip", "ip6"] {
             let remove = Program::new("nft").args(["delete", "table", family, "kube-proxy"]);
@@ -159,10 +159,7 @@ impl Member {
     }
 }
 
-/// Moves this node's database to `replaced/`, or removes it if nobody is to `keep` it. Blocks.
-///
-/// # Errors
-/// The directory that could not be changed, and why.
+/// Moves this node's database to `replaced/`, or deletes it if `keep` is false. Blocks on I/O.
 pub fn set_aside(directory: &Path, keep: bool) -> Result<(), (PathBuf, io::Error)> {
     let database = directory.join(components::DATABASE).join(DATABASE);
     if !keep || !database.exists() {
@@ -173,7 +170,7 @@ pub fn set_aside(directory: &Path, keep: bool) -> Result<(), (PathBuf, io::Error
     fs::rename(&database, old.join(DATABASE)).map_err(|e| (database, e))
 }
 
-/// Removes a directory with all that is in it, if there is one.
+/// Removes a directory tree if it exists.
 fn remove(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
     match fs::remove_dir_all(folder) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err((folder.to_owned(), e)),
@@ -181,7 +178,7 @@ fn remove(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
     }
 }
 
-/// Makes an empty directory that only root may enter, in place of any other.
+/// Replaces a directory with an empty one of mode 0700.
 fn renew(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
     remove(folder)?;
     DirBuilder::new().mode(0o700).create(folder).map_err(|e| (folder.to_owned(), e))
@@ -193,8 +190,8 @@ fn write_keys(folder: &Path, keys: &pki::ClusterKeys) -> Result<(), (PathBuf, io
     text.and_then(|text| files::replace(&path, &text)).map_err(|e| (path, e))
 }
 
-/// Replaces database and keys. May be begun again after it was cut short. The database is moved where it is, not where it is
-/// bound to: a rename does not cross mounts.
+/// Installs the prepared database and keys. Can be repeated after an interruption. It works on the state directory
+/// rather than the bind mounts, because a rename cannot cross mounts.
 fn take(directory: &Path) -> Result<(), (PathBuf, io::Error)> {
     let next = directory.join(NEXT);
     let path = next.join(KEYS);
@@ -206,7 +203,7 @@ fn take(directory: &Path) -> Result<(), (PathBuf, io::Error)> {
     install::write(&install::cluster_keys(&keys))
 }
 
-/// Moves `next` to `place`, and what was there to `old`.
+/// Moves `place` to `old`, then `next` to `place`.
 fn move_in(next: &Path, place: &Path, old: &Path) -> io::Result<()> {
     if next.exists() {
         if place.exists() {
@@ -246,7 +243,7 @@ mod tests {
             move_in(next, place, old).unwrap();
             move_in(next, place, old).unwrap();
             let is = |path: &Path| fs::read_to_string(path.join("is")).unwrap();
-            assert_eq!((is(place).as_str(), is(old).as_str()), ("new", "old"), "cut short at {cut}");
+            assert_eq!((is(place).as_str(), is(old).as_str()), ("new", "old"), "interrupted at step {cut}");
         }
     }
 }

@@ -1,6 +1,7 @@
-//! The API at one address on every node: connections to a port on loopback go to a control plane that answers.
+//! A TCP load balancer that exposes the API server on a loopback port of every node.
 //!
-//! So the loss of a control plane costs the others' kubelets a reconnection, and nobody needs a shared address.
+//! It forwards each connection to a reachable control plane. When one fails, kubelets only need to reconnect, and the
+//! cluster needs no virtual IP.
 
 use std::{
     io,
@@ -13,22 +14,19 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// How long one control plane may take to accept: on a local network it takes a millisecond.
+/// Timeout for connecting to one control plane. On a LAN this takes a millisecond.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
-/// Pause after a failed accept, e.g. when no descriptor is left.
+/// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Listens on loopback.
-///
-/// # Errors
-/// The port is taken.
+/// Listens on a loopback port.
 pub async fn listen(port: u16) -> io::Result<TcpListener> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await
 }
 
-/// Serves for ever. `targets`: the control planes, preferred ones first.
+/// Forwards connections forever. `targets` lists the control planes in order of preference.
 pub async fn serve(listener: TcpListener, targets: watch::Receiver<Vec<SocketAddr>>) {
-    // The last one that answered is asked first: one that is gone costs its time limit once.
+    // Try the last reachable target first, so that a dead one costs only one timeout.
     let (found, last) = watch::channel(None::<SocketAddr>);
     loop {
         match listener.accept().await {
@@ -40,7 +38,7 @@ pub async fn serve(listener: TcpListener, targets: watch::Receiver<Vec<SocketAdd
                         found.send_if_modified(|l| l.replace(target) != Some(target));
                         carry(client, server).await;
                     } else {
-                        // A reset says that nobody is there; an orderly end would look like an empty answer.
+                        // Reset the connection, because a normal close would look like an empty response.
                         let _ = client.set_zero_linger();
                     }
                 });
@@ -50,8 +48,7 @@ pub async fn serve(listener: TcpListener, targets: watch::Receiver<Vec<SocketAdd
     }
 }
 
-/// The targets, the last one that answered first. The very first target is a control plane on this node, if it is one: it
-/// comes before all others.
+/// Orders the targets: this node's own control plane, then the last reachable one, then the rest.
 fn order(targets: &[SocketAddr], last: Option<SocketAddr>) -> Vec<SocketAddr> {
     let local = |t: &&SocketAddr| t.ip().is_loopback();
     let rest = |t: &&SocketAddr| !t.ip().is_loopback() && Some(**t) != last;
@@ -71,7 +68,7 @@ async fn connect(order: &[SocketAddr]) -> Option<(TcpStream, SocketAddr)> {
 async fn carry(mut client: TcpStream, mut server: TcpStream) {
     use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    // A control plane that vanished closes nothing.
+    // A control plane that loses power does not close its connections.
     let _ = set_socket_keepalive(&server, true)
         .and_then(|()| set_tcp_keepidle(&server, Duration::from_secs(5)))
         .and_then(|()| set_tcp_keepintvl(&server, Duration::from_secs(2)))
@@ -91,7 +88,7 @@ mod tests {
         assert_eq!(order(&[a, b], None), [a, b]);
         assert_eq!(order(&[a, b], Some(b)), [b, a]);
         assert_eq!(order(&[own, a, b], Some(b)), [own, b, a]);
-        assert_eq!(order(&[own, a], Some(b)), [own, a], "it is a control plane no more");
+        assert_eq!(order(&[own, a], Some(b)), [own, a], "b is no longer a control plane");
     }
 
     #[tokio::test]
@@ -113,7 +110,7 @@ mod tests {
         assert_eq!(&text, b"hello");
         targets.send_replace(vec![dead]);
         let mut client = TcpStream::connect(address).await.unwrap();
-        assert!(client.read(&mut text).await.is_err(), "a refusal, not an empty answer");
+        assert!(client.read(&mut text).await.is_err(), "the connection is reset, not closed normally");
         serving.abort();
     }
 }

@@ -1,10 +1,11 @@
-//! A machine of the image that has no part in a cluster of Stead's: two files ask for kubeadm.
+//! Runs kubeadm on a standalone machine, which is not part of a Stead cluster.
 //!
-//! ```text
-//! /run/kubeadm.yaml  kubeadm's documents, of any version       /run/kubeadm-run  `init` or `join`
-//! ```
-//! kubeadm runs once, and never again once the kubelet has its configuration; by hand it works as well. In a cluster whose
-//! nodes bring their own kube-proxy, which those of Stead do, the machine then has that and a part of the pods' network.
+//! Two files request a run: `/run/kubeadm.yaml` holds kubeadm's configuration in any API version, and
+//! `/run/kubeadm-run` holds `init` or `join`. kubeadm runs once, and never after the kubelet is configured. Running it
+//! manually also works.
+//!
+//! If the cluster has kubeadm's kube-proxy addon disabled, as Stead's clusters do, the machine then runs its own
+//! kube-proxy and joins the pod network.
 
 use super::{
     EAGER_POLL, IMPORT_TIMEOUT, Kubernetes, Member, WATCH_POLL,
@@ -31,38 +32,36 @@ use stead_model::{
 use stead_os::Program;
 use tokio::time::sleep;
 
-/// kubeadm's documents.
+/// The user's kubeadm configuration.
 const DOCUMENTS: &str = "/run/kubeadm.yaml";
-/// What kubeadm is to do.
+/// The file that names the kubeadm command to run.
 const WORD: &str = "/run/kubeadm-run";
-/// The words.
 const WORDS: [&str; 2] = ["init", "join"];
-/// Pods' addresses when the documents name none.
+/// Default pod subnet.
 const POD_SUBNET: &str = "10.244.0.0/16";
 
-/// What the two files ask for.
+/// What the two files request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Asked {
-    /// One of them is not there.
+    /// At least one file is missing or incomplete.
     Nothing,
-    /// Another word.
+    /// An unsupported command.
     Unknown(String),
-    /// kubeadm with these documents.
     Run { word: &'static str, documents: String },
 }
 
 fn asked(word: Option<String>, documents: Option<String>) -> Asked {
     let (Some(word), Some(documents)) = (word, documents) else { return Asked::Nothing };
     match (word.trim(), WORDS.iter().find(|w| **w == word.trim())) {
-        // It is being written.
+        // The file is still being written.
         ("", _) => Asked::Nothing,
         (_, Some(word)) => Asked::Run { word, documents },
         (other, None) => Asked::Unknown(other.chars().take(80).collect()),
     }
 }
 
-/// Adds to the documents what this machine needs, and what it knows better. `version`: that of kubeadm and the programs.
-/// `addresses`: its own, one of each family, as far as they are known.
+/// Adds the settings that this machine needs to the user's configuration. `version` is the installed Kubernetes
+/// version, and `addresses` holds at most one known address per family.
 fn complete(all: &mut Translated, word: &str, version: &str, addresses: &[IpAddr]) {
     let own = if word == "init" { "InitConfiguration" } else { "JoinConfiguration" };
     let wanted = if word == "init" { &[own, "ClusterConfiguration"][..] } else { &[own] };
@@ -72,7 +71,7 @@ fn complete(all: &mut Translated, word: &str, version: &str, addresses: &[IpAddr
         }
     }
     if let Some(cluster) = all.of("ClusterConfiguration")
-        // Images from elsewhere have their own programs.
+        // Images from another repository contain their own binaries.
         && cluster["imageRepository"].is_null()
     {
         kubeadm::bring_programs(cluster);
@@ -96,7 +95,7 @@ fn complete(all: &mut Translated, word: &str, version: &str, addresses: &[IpAddr
         if registration["criSocket"].is_null() {
             registration["criSocket"] = format!("unix://{}", paths::RUNTIME).into();
         }
-        // It refuses hosts with version 1 of cgroups, which the kubelet is told to accept.
+        // This check rejects cgroup v1 hosts, which the kubelet is configured to accept.
         match &mut registration["ignorePreflightErrors"] {
             Value::Array(ignored) => ignored.push("SystemVerification".into()),
             none => *none = json!(["SystemVerification"]),
@@ -113,7 +112,7 @@ fn complete(all: &mut Translated, word: &str, version: &str, addresses: &[IpAddr
                 }
             }
         }
-        // kubeadm would look for a default route.
+        // Without an advertise address, kubeadm would require a default route.
         let endpoint = match word {
             "init" => Some(&mut own["localAPIEndpoint"]),
             _ if own["controlPlane"].is_object() => Some(&mut own["controlPlane"]["localAPIEndpoint"]),
@@ -130,7 +129,7 @@ fn complete(all: &mut Translated, word: &str, version: &str, addresses: &[IpAddr
     }
 }
 
-/// What kubeadm changes in what it writes on this machine: the program of etcd's pod, and the kubelet's surroundings.
+/// Returns the kubeadm patches for this machine: the etcd pod's binary mount and the kubelet's host settings.
 fn patches(may_protect: bool) -> [(&'static str, Value); 2] {
     let program = kubeadm::program(components::DATABASE);
     let mount = json!({ "name": program["name"], "mountPath": program["mountPath"], "readOnly": true });
@@ -147,15 +146,15 @@ fn patches(may_protect: bool) -> [(&'static str, Value); 2] {
     [("etcd0+strategic.json", etcd), ("kubeletconfiguration0+strategic.json", kubelet)]
 }
 
-/// What a joined machine learns of its cluster.
+/// Settings that a joined machine reads from its cluster.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct Learned {
     pods: Vec<ipnet::IpNet>,
-    /// Whether nodes bring their own kube-proxy.
+    /// Whether each node must run its own kube-proxy.
     own_proxy: bool,
 }
 
-/// Reads the document that kubeadm stores of a cluster.
+/// Extracts the settings from kubeadm's stored `ClusterConfiguration`.
 fn learned(cluster: &Value) -> Learned {
     let pods = cluster["networking"]["podSubnet"].as_str().unwrap_or_default();
     Learned {
@@ -164,14 +163,14 @@ fn learned(cluster: &Value) -> Learned {
     }
 }
 
-/// Where the API is by a kubeconfig, if that is an address.
+/// Returns the server in a kubeconfig, if it is an IP address.
 fn server(config: &Value) -> Option<SocketAddr> {
     let address = config["clusters"][0]["cluster"]["server"].as_str()?.strip_prefix("https://")?;
     let address = address.trim_end_matches('/');
     address.parse().ok().or_else(|| Some(SocketAddr::new(address.parse().ok()?, API_PORT)))
 }
 
-/// Serves a machine whose spec gives it no part in a cluster, until it stops.
+/// Manages a standalone machine until it stops.
 pub async fn serve(handle: Handle, services: Supervisor) {
     let facts = &EngineFacts::KUBERNETES;
     let interfaces = &handle.spec().network.interfaces;
@@ -221,7 +220,7 @@ pub async fn serve(handle: Handle, services: Supervisor) {
             member.wait_until_set_up().await;
             let me = Arc::clone(&member);
             member.keep(async move { me.take_part().await });
-            // `kubeadm reset` removes it.
+            // `kubeadm reset` removes this file.
             while Path::new(paths::KUBELET_CONFIG).exists() {
                 sleep(WATCH_POLL).await;
             }
@@ -235,15 +234,14 @@ pub async fn serve(handle: Handle, services: Supervisor) {
     }
 }
 
-/// A machine without a part.
 impl Member {
-    /// Runs kubeadm when it is asked for, and returns when the kubelet runs, whoever has set it up.
+    /// Runs kubeadm on request, and returns once the kubelet is running, even if kubeadm was run manually.
     async fn wait_until_set_up(&self) {
         let mut last = Asked::Nothing;
         while !self.start_written_kubelet().await {
             let read = |path| fs::read_to_string(path).ok();
             let asked = blocking(move || asked(read(WORD), read(DOCUMENTS))).await;
-            // What was refused or has failed is not tried again as it is.
+            // A request that was invalid or failed is not retried until it changes.
             if asked == last {
                 sleep(EAGER_POLL * 4).await;
                 continue;
@@ -252,7 +250,7 @@ impl Member {
                 Asked::Nothing => {}
                 Asked::Unknown(word) => {
                     self.handle.warn(format!(
-                        "{WORD}: {word:?} is not one of {}; waiting for another",
+                        "{WORD}: unknown command {word:?}, expected one of {}; waiting for the file to change",
                         WORDS.join(", ")
                     ));
                 }
@@ -260,12 +258,12 @@ impl Member {
                     self.handle.note(EventKind::Engine, format!("kubernetes: kubeadm {word}"));
                     match self.run_once(word, documents).await {
                         Ok(()) => {
-                            self.handle.note(EventKind::Engine, format!("kubernetes: kubeadm {word} is done"))
+                            self.handle.note(EventKind::Engine, format!("kubernetes: kubeadm {word} finished"))
                         }
                         Err(e) => self.handle.warn(format!("{}; see {}", chain(&e), paths::KUBEADM_LOG)),
                     }
                     if Path::new(paths::KUBELET_CONFIG).exists() {
-                        // The kubelet was started meanwhile.
+                        // The kubelet was started while kubeadm ran.
                         return;
                     }
                 }
@@ -287,10 +285,10 @@ impl Member {
         self.kubeadm(&[word, "--config", paths::KUBEADM_ASKED], true).await
     }
 
-    /// Reads YAML documents, as Kubernetes does.
+    /// Parses YAML documents with kubectl, so that they are read exactly as Kubernetes reads them.
     async fn read_yaml(&self, text: &str) -> Result<Vec<Value>, KubernetesError> {
         self.write(vec![(paths::KUBEADM_ASKED.into(), text.to_owned())]).await?;
-        // It changes nothing, and prints JSON.
+        // An empty local patch converts the documents to JSON.
         let read = [
             "patch",
             "--local",
@@ -302,13 +300,13 @@ impl Member {
         ];
         let read = output(&Program::new("kubectl").args(read), IMPORT_TIMEOUT, self.handle.reaper()).await;
         let read =
-            read.map_err(|source| KubernetesError::Program { action: "read documents for kubeadm", source })?;
+            read.map_err(|source| KubernetesError::Program { action: "parse the kubeadm configuration", source })?;
         let documents: Result<Vec<Value>, _> =
             serde_json::Deserializer::from_str(&read).into_iter().collect();
         documents.map_err(|e| KubernetesError::File { path: paths::KUBEADM_ASKED.into(), source: e.into() })
     }
 
-    /// A kubeconfig that kubeadm wrote.
+    /// Reads a kubeconfig that kubeadm wrote.
     async fn kubeconfig(&self, name: &str) -> Result<Value, KubernetesError> {
         let path = format!("{}/{name}", paths::ETC);
         let view = Program::new("kubectl")
@@ -319,23 +317,23 @@ impl Member {
         Ok(serde_json::from_str(&read).unwrap_or_default())
     }
 
-    /// Writes what kubeadm is to change in what it writes here; `--patches` names the directory when it is run by hand.
+    /// Writes the kubeadm patches. When running kubeadm manually, pass their directory with `--patches`.
     async fn write_patches(&self) -> Result<(), KubernetesError> {
         let patches = patches(self.may_protect)
             .map(|(name, patch)| (format!("{}/{name}", paths::KUBEADM_PATCHES), format!("{patch:#}\n")));
         self.write(patches.into()).await
     }
 
-    /// Takes part in the pods' network, if the cluster leaves that to its nodes.
+    /// Starts kube-proxy and joins the pod network, if the cluster leaves that to its nodes.
     async fn take_part(self: Arc<Self>) {
         loop {
             match self.try_to_take_part().await {
                 Ok(()) => return,
-                // The API may be away for now: this machine may be what it runs on.
+                // The API server may be starting, possibly on this machine.
                 Err(KubernetesError::Api { .. } | KubernetesError::File { .. }) => {
                     sleep(EAGER_POLL * 10).await
                 }
-                Err(e) => return self.handle.warn(format!("kubernetes: no kube-proxy here: {}", chain(&e))),
+                Err(e) => return self.handle.warn(format!("kubernetes: cannot start kube-proxy: {}", chain(&e))),
             }
         }
     }
@@ -343,15 +341,15 @@ impl Member {
     async fn try_to_take_part(self: &Arc<Self>) -> Result<(), KubernetesError> {
         let config = format!("{}/kubelet.conf", paths::ETC);
         if !Path::new(&config).exists() {
-            // The kubelet writes it once it has its certificate.
+            // The kubelet writes this file once it has its certificate.
             return Err((config.into(), io::ErrorKind::NotFound.into()).into());
         }
-        // A name is somebody's own load balancer, in a cluster that is not of Stead's kind.
+        // A host name implies an external load balancer, so this is not a Stead-style cluster.
         let Some(server) = server(&self.kubeconfig("kubelet.conf").await?) else { return Ok(()) };
         self.control_planes.send_replace(vec![server]);
         let api = Api::new(server, install::kubelet);
         let stored = api.get("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").await;
-        let stored = stored.map_err(failed("ask for kubeadm's configuration"))?;
+        let stored = stored.map_err(failed("read the kubeadm configuration"))?;
         let stored = stored["data"]["ClusterConfiguration"].as_str().unwrap_or_default();
         let learned = learned(self.read_yaml(stored).await?.first().unwrap_or(&Value::Null));
         if !learned.own_proxy {
@@ -364,7 +362,7 @@ impl Member {
         };
         let me = Arc::new(Self { part, ..Self::clone(self) });
         if Path::new(&format!("{}/kube-apiserver.yaml", paths::STATIC_PODS)).exists() {
-            // Nobody else lets nodes have what they ask for.
+            // On a control plane, run the CSR approver, since nothing else approves the nodes' requests.
             let administrator = self.kubeconfig("admin.conf").await?;
             self.write(install::admin_of(&administrator)).await?;
             let (me, api) = (Arc::clone(&me), Api::new(server, install::admin));
@@ -374,7 +372,7 @@ impl Member {
         me.write(vec![install::proxy_config(), me.context(false).proxy_file()]).await?;
         me.add(me.context(false).proxy().into_iter().collect());
         me.follow_cluster();
-        self.handle.note(EventKind::Engine, "kubernetes: this machine has its part in the pods' network");
+        self.handle.note(EventKind::Engine, "kubernetes: joined the pod network");
         Ok(())
     }
 }

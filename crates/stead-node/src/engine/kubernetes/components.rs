@@ -1,6 +1,7 @@
-//! The components as services: their arguments and configuration files, as values.
+//! Defines each Kubernetes component's service, arguments and configuration files.
 //!
-//! Pure. What each component is told stands here alone; the user's additions from the node spec are laid over it.
+//! Everything here is a plain value, with the user's overrides from the node spec merged over Stead's defaults. Other
+//! modules write the files and start the services.
 
 use super::{install, paths};
 use serde_json::{Value, json};
@@ -17,58 +18,48 @@ use stead_model::{
     recipe::{Readiness, Restart, Service},
 };
 
-/// Port on loopback at which every node reaches the API of any control plane that answers.
+/// Loopback port on every node that forwards to a reachable API server.
 pub const LOCAL_API_PORT: u16 = 6444;
-/// Where kube-proxy says how it is.
+/// Port of kube-proxy's health endpoint.
 pub const PROXY_HEALTH_PORT: u16 = 10256;
-/// The bridge of a node's pods.
+/// Name of the bridge for a node's pods.
 pub const BRIDGE: &str = "cni0";
-/// Ports of etcd: for clients and for the other members.
+/// etcd's client and peer ports.
 pub const ETCD_PORTS: (u16, u16) = (2379, 2380);
-/// Names of the services, in the order in which they stop.
+/// Service names, in shutdown order.
 pub const ALL: [&str; 8] = [IMAGES, PROXY, KUBELET, SCHEDULER, CONTROLLERS, API, DATABASE, RUNTIME];
-/// The container runtime.
 pub const RUNTIME: &str = "containerd";
-/// The database.
 pub const DATABASE: &str = "etcd";
-/// The API server.
 pub const API: &str = "kube-apiserver";
-/// The controllers.
 pub const CONTROLLERS: &str = "kube-controller-manager";
-/// The scheduler.
 pub const SCHEDULER: &str = "kube-scheduler";
-/// The node's agent of Kubernetes.
 pub const KUBELET: &str = "kubelet";
-/// The rules of Services.
 pub const PROXY: &str = "kube-proxy";
-/// The cluster's own registry.
+/// The cluster's built-in image registry.
 const IMAGES: &str = "registry";
 
-/// Open files of everything that serves connections.
+/// Open file limit of all components.
 const NOFILE: u64 = 1_048_576;
-/// Addresses of a node's pods: a /24, or a /64.
+/// Prefix length of each node's pod CIDR, for IPv4 and IPv6.
 const NODE_MASKS: (u8, u8) = (24, 64);
 
-/// What the components' configuration depends on.
+/// The inputs to the components' configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct Context<'a> {
-    /// The node.
     pub node: &'a NodeName,
-    /// Its cluster.
     pub cluster: &'a ClusterName,
-    /// Its part.
     pub spec: &'a KubernetesSpec,
-    /// Whether there is only this control plane: nobody else could take over, and a restarted controller need not wait
-    /// until its own lease has run out.
+    /// Whether this is the only control plane. Leader election is then disabled, so that a restarted controller need
+    /// not wait for its own lease to expire.
     pub alone: bool,
-    /// Whether processes may be made less likely to be killed when memory is short (CAP_SYS_RESOURCE).
+    /// Whether OOM scores can be lowered, which requires CAP_SYS_RESOURCE.
     pub may_protect: bool,
 }
 
-/// A configuration file: its path and text. Nobody but root reads it.
+/// A file's path and contents. The file is only readable by root.
 pub type ConfigFile = (String, String);
 
-/// Arguments by name.
+/// Command-line arguments, by name.
 type Arguments = BTreeMap<String, String>;
 
 fn arguments<const N: usize>(list: [(&str, String); N]) -> Arguments {
@@ -84,12 +75,12 @@ fn url(address: IpAddr, port: u16) -> String {
 }
 
 impl Context<'_> {
-    /// The address by which other nodes know this one.
+    /// Returns the node's primary address.
     pub fn address(&self) -> IpAddr {
         self.spec.addresses.first().copied().unwrap_or(IpAddr::from([127, 0, 0, 1]))
     }
 
-    /// The address of the cluster's DNS, of each family: the tenth of the Services' range.
+    /// Returns the cluster DNS address for each family: the tenth address of the service CIDR.
     pub fn dns(&self) -> Vec<IpAddr> {
         self.spec
             .service_cidrs
@@ -98,7 +89,7 @@ impl Context<'_> {
             .collect()
     }
 
-    /// The service of a component, with the user's arguments laid over ours.
+    /// Builds a component's service, with the user's arguments overriding the defaults.
     fn service(&self, name: &str, component: Component, ours: Arguments, after: &[&str]) -> Service {
         let mut all = ours;
         if let Some(options) = self.spec.components.get(&component) {
@@ -114,7 +105,7 @@ impl Context<'_> {
         }
     }
 
-    /// The user's configuration laid over ours, key by key.
+    /// Merges the user's configuration over the defaults, key by key.
     fn configured(&self, component: Component, mut ours: Value) -> String {
         if let Some(options) = self.spec.components.get(&component) {
             merge(&mut ours, &options.configuration);
@@ -122,7 +113,7 @@ impl Context<'_> {
         format!("{ours:#}\n")
     }
 
-    /// The container runtime. Its containers outlive it.
+    /// Returns the containerd service. Containers keep running when it stops.
     pub fn runtime(&self) -> Service {
         let command = [format!("/usr/bin/{RUNTIME}"), "--config=/etc/containerd/config.toml".into()];
         Service {
@@ -134,7 +125,7 @@ impl Context<'_> {
         }
     }
 
-    /// The runtime's configuration. Versions 1.7 and 2 read it.
+    /// Returns containerd's configuration, which works with versions 1.7 and 2.
     pub fn runtime_file(&self) -> ConfigFile {
         let text = format!(
             r#"version = 2
@@ -176,8 +167,8 @@ conf_dir = "/etc/cni/net.d"
         ("/etc/containerd/config.toml".into(), text)
     }
 
-    /// How the runtime finds the cluster's own registry, and proves that it is a node: as the kubelet does. `authority`: the one
-    /// that certifies the registry.
+    /// Returns the files that point containerd at the built-in registry, authenticating with the kubelet's certificate.
+    /// `authority` is the registry's CA.
     pub fn registry_host_files(&self, authority: &str) -> Vec<ConfigFile> {
         let Some(Registry { port, address }) = &self.spec.registry else { return Vec::new() };
         let folder = format!("{REGISTRIES}/localhost:{port}");
@@ -189,8 +180,8 @@ conf_dir = "/etc/cni/net.d"
         vec![(format!("{folder}/hosts.toml"), text), (format!("{folder}/ca.crt"), authority.to_owned())]
     }
 
-    /// The cluster's own registry with its files, on the node that has it. It takes nodes and the operators of the cluster, and
-    /// shows them the node's own certificate.
+    /// Returns the built-in registry's service and files, if this node hosts it. It serves with the node's certificate
+    /// and accepts the cluster's nodes and operators.
     pub fn registry(&self, identity: &AgentSpec) -> Option<(Service, Vec<ConfigFile>)> {
         let Registry { address, .. } =
             self.spec.registry.as_ref().filter(|r| self.spec.addresses.contains(&r.address.ip()))?;
@@ -199,10 +190,10 @@ conf_dir = "/etc/cni/net.d"
         let document = json!({
             "version": "0.1", "log": { "level": "warn", "accesslog": { "disabled": true } },
             "storage": { "filesystem": { "rootdirectory": paths::REGISTRY }, "delete": { "enabled": true } },
-            // On all addresses: this host publishes it by that of the network's first family.
+            // Listen on all addresses, because the host may forward to either address family.
             "http": {
                 "addr": format!(":{}", address.port()),
-                // Clients on this host reach it without TLS: its links must not say how.
+                // Clients on the host connect without TLS, so redirects must not include a scheme.
                 "relativeurls": true,
                 "tls": {
                     "certificate": certificate, "key": key, "clientcas": [format!("{}/clients.crt", paths::PKI)],
@@ -223,8 +214,8 @@ conf_dir = "/etc/cni/net.d"
         Some((service, files))
     }
 
-    /// The database. `members`: the cluster as it is when this member starts for the first time, `name=url` each;
-    /// `joins`: whether the others run already.
+    /// Returns the etcd service. `members` is the `--initial-cluster` value, and `joins` is true if the other members
+    /// are already running.
     pub fn database(&self, members: &str, joins: bool) -> Service {
         let (own, pki) = (self.address(), format!("{}/etcd", paths::PKI));
         let loopback = IpAddr::from([127, 0, 0, 1]);
@@ -254,12 +245,12 @@ conf_dir = "/etc/cni/net.d"
         }
     }
 
-    /// The member's entry in `members` of [`Self::database`].
+    /// Returns this node's `name=url` entry for `--initial-cluster`.
     pub fn database_member(&self) -> String {
         format!("{}={}", self.node, url(self.address(), ETCD_PORTS.1))
     }
 
-    /// The API server.
+    /// Returns the kube-apiserver service.
     pub fn api(&self) -> Service {
         let pki = paths::PKI;
         let ours = arguments([
@@ -298,7 +289,7 @@ conf_dir = "/etc/cni/net.d"
             ("audit-log-maxsize", "50".into()),
             ("audit-log-maxbackup", "2".into()),
             ("profiling", "false".into()),
-            // Without it a server that stops would wait a minute for watches, which nothing ends.
+            // Otherwise a stopping server waits a minute for open watches.
             ("shutdown-watch-termination-grace-period", "2s".into()),
         ]);
         Service {
@@ -307,17 +298,17 @@ conf_dir = "/etc/cni/net.d"
         }
     }
 
-    /// The API server's configuration files, without keys.
+    /// Returns the API server's authentication and audit configuration.
     pub fn api_files(&self) -> Vec<ConfigFile> {
         let paths =
             ["/livez", "/readyz", "/healthz", "/api/v1/namespaces/kube-public/configmaps/cluster-info"];
         let conditions: Vec<Value> = paths.iter().map(|path| json!({ "path": path })).collect();
         let authentication = json!({
             "apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration", "jwt": [],
-            // Load balancers ask for the health, and nodes that join by kubeadm for the signed address of the API.
+            // Allow health checks, and `cluster-info`, which `kubeadm join` uses for discovery.
             "anonymous": { "enabled": true, "conditions": conditions },
         });
-        // Who changed what, and who read Secrets; not the content, nor the components' own leases.
+        // Log metadata of writes and of access to Secrets, but skip routine traffic such as leases.
         let audit = json!({
             "apiVersion": "audit.k8s.io/v1", "kind": "Policy", "omitStages": ["RequestReceived"],
             "rules": [
@@ -338,7 +329,7 @@ conf_dir = "/etc/cni/net.d"
             .collect()
     }
 
-    /// The controllers.
+    /// Returns the kube-controller-manager service.
     pub fn controllers(&self) -> Service {
         let pki = paths::PKI;
         let mut ours = self.client_arguments("controller-manager");
@@ -354,8 +345,8 @@ conf_dir = "/etc/cni/net.d"
             ("root-ca-file", format!("{pki}/ca.crt")),
             ("service-account-private-key-file", format!("{pki}/sa.key")),
             ("use-service-account-credentials", "true".into()),
-            // Each controller asks for its account and a token as it starts. At the default of 20 requests a second they would
-            // take five seconds.
+            // Each controller requests its service account and a token at startup, which takes five seconds at the
+            // default of 20 QPS.
             ("kube-api-qps", "200".into()),
             ("kube-api-burst", "400".into()),
         ]));
@@ -376,7 +367,7 @@ conf_dir = "/etc/cni/net.d"
         self.service(CONTROLLERS, Component::ControllerManager, ours, &[API])
     }
 
-    /// The scheduler.
+    /// Returns the kube-scheduler service.
     pub fn scheduler(&self) -> Service {
         let ours = self.client_arguments("scheduler");
         self.service(SCHEDULER, Component::Scheduler, ours, &[API])
@@ -394,7 +385,7 @@ conf_dir = "/etc/cni/net.d"
         ])
     }
 
-    /// The kubelet. `after`: what must be ready before.
+    /// Returns the kubelet service.
     pub fn kubelet(&self) -> Service {
         let mut ours = arguments([
             ("config", format!("{}/kubelet.json", paths::ETC)),
@@ -403,7 +394,7 @@ conf_dir = "/etc/cni/net.d"
             ("hostname-override", self.node.to_string()),
             ("node-ip", joined(&self.spec.addresses)),
         ]);
-        // Labels below kubernetes.io are not the kubelet's to set; a control plane sets them.
+        // The kubelet may not set labels under kubernetes.io, so a control plane sets them.
         let own = self.spec.labels.iter().filter(|(key, _)| !is_restricted(key));
         let labels = joined(own.map(|(key, value)| format!("{key}={value}")));
         if !labels.is_empty() {
@@ -412,7 +403,7 @@ conf_dir = "/etc/cni/net.d"
         self.service(KUBELET, Component::Kubelet, ours, &[RUNTIME])
     }
 
-    /// The kubelet's configuration file.
+    /// Returns the kubelet's configuration file.
     pub fn kubelet_file(&self) -> ConfigFile {
         let taint = |t: &Taint| json!({ "key": t.key, "value": t.value, "effect": t.effect.to_string() });
         let mut document = json!({
@@ -424,7 +415,7 @@ conf_dir = "/etc/cni/net.d"
             },
             "authorization": { "mode": "Webhook" },
             "cgroupDriver": "cgroupfs",
-            // Hosts with version 1 still exist; Kubernetes has announced its removal.
+            // Kubernetes plans to drop cgroup v1, but such hosts still exist.
             "failCgroupV1": false,
             "clusterDNS": self.dns(),
             "clusterDomain": DOMAIN,
@@ -432,8 +423,8 @@ conf_dir = "/etc/cni/net.d"
             "enableProfilingHandler": false,
             "enforceNodeAllocatable": ["pods"],
             "failSwapOn": false,
-            // Otherwise an image that was brought to a node could not be used by that name any more once the same content was
-            // pulled from a registry.
+            // Otherwise a preloaded image becomes unusable under its name once the same content has been pulled from a
+            // registry.
             "imagePullCredentialsVerificationPolicy": "NeverVerify",
             "makeIPTablesUtilChains": self.spec.proxy == ProxyMode::Iptables,
             "resolvConf": "/etc/resolv.conf",
@@ -450,20 +441,20 @@ conf_dir = "/etc/cni/net.d"
         (format!("{}/kubelet.json", paths::ETC), self.configured(Component::Kubelet, document))
     }
 
-    /// kube-proxy; `None` when the pods' network does its work.
+    /// Returns the kube-proxy service, or `None` if the network plugin replaces it.
     pub fn proxy(&self) -> Option<Service> {
         let ours = arguments([("config", format!("{}/kube-proxy.json", paths::ETC))]);
         (self.spec.proxy != ProxyMode::None).then(|| self.service(PROXY, Component::Proxy, ours, &[]))
     }
 
-    /// kube-proxy's configuration file.
+    /// Returns kube-proxy's configuration file.
     pub fn proxy_file(&self) -> ConfigFile {
         let none = "0s";
         let mut document = json!({
             "apiVersion": "kubeproxy.config.k8s.io/v1alpha1", "kind": "KubeProxyConfiguration",
             "clientConnection": { "kubeconfig": format!("{}/kube-proxy.conf", paths::ETC) },
             "clusterCIDR": joined(&self.spec.pod_cidrs),
-            // Sizes and timeouts of the connection table are the host's.
+            // Leave the conntrack limits and timeouts to the host.
             "conntrack": { "maxPerCore": 0, "min": 0, "tcpEstablishedTimeout": none, "tcpCloseWaitTimeout": none },
             "detectLocalMode": "ClusterCIDR",
             "healthzBindAddress": format!("127.0.0.1:{PROXY_HEALTH_PORT}"),
@@ -477,9 +468,10 @@ conf_dir = "/etc/cni/net.d"
         (format!("{}/kube-proxy.json", paths::ETC), self.configured(Component::Proxy, document))
     }
 
-    /// The pods' network on this node, which has these ranges of their addresses. `bridged`: whether the kernel shows
-    /// packets between ports of a bridge to the firewall (br_netfilter). Without that a pod could not reach its neighbour
-    /// through a Service, so each pod gets a link of its own to the node instead.
+    /// Returns the CNI configuration for this node's pod CIDRs.
+    ///
+    /// `bridged` is whether br_netfilter is available. Without it, a pod on a bridge cannot reach a neighbour through a
+    /// Service, so each pod gets a point-to-point link instead.
     pub fn pod_network_file(&self, ranges: &[ipnet::IpNet], bridged: bool) -> Option<ConfigFile> {
         if self.spec.pod_network == PodNetwork::None {
             return None;
@@ -487,7 +479,7 @@ conf_dir = "/etc/cni/net.d"
         let subnets: Vec<Value> = ranges.iter().map(|range| json!([{ "subnet": range }])).collect();
         let everywhere = |range: &ipnet::IpNet| if range.addr().is_ipv4() { "0.0.0.0/0" } else { "::/0" };
         let routes: Vec<Value> = ranges.iter().map(|range| json!({ "dst": everywhere(range) })).collect();
-        // Addresses are free again after a reboot, as all pods are new then.
+        // Keep the allocations in /run, because all pods are recreated after a reboot.
         let ipam = json!({ "type": "host-local", "ranges": subnets, "routes": routes, "dataDir": "/run/cni/networks" });
         let link = if bridged {
             json!({ "type": "bridge", "bridge": BRIDGE, "isGateway": true, "hairpinMode": true, "ipam": ipam })
@@ -501,13 +493,13 @@ conf_dir = "/etc/cni/net.d"
     }
 }
 
-/// Directory with a folder for each registry that the runtime is told of.
+/// containerd's `config_path`, which has one directory per registry.
 const REGISTRIES: &str = "/etc/containerd/certs.d";
-/// Name of the container that holds a pod's namespaces.
+/// The sandbox image.
 const PAUSE: &str = "localhost/pause:1";
 
-/// Whether a label's key is reserved by Kubernetes, so that a kubelet may not give it to itself
-/// (NodeRestriction; `k8s.io/component-helpers/node/util`).
+/// Returns whether the NodeRestriction admission plugin forbids a kubelet to set this label
+/// (`k8s.io/component-helpers/node/util`).
 pub fn is_restricted(key: &str) -> bool {
     let Some((domain, _)) = key.split_once('/') else { return false };
     let reserved = |zone: &str| domain == zone || domain.ends_with(&format!(".{zone}"));
@@ -533,7 +525,7 @@ fn service(name: &str, command: Vec<String>, after: &[&str]) -> Service {
     }
 }
 
-/// Lays `over` over `under`: maps are merged, everything else is replaced.
+/// Merges `over` into `under`. Maps are merged recursively, and other values are replaced.
 fn merge(under: &mut Value, over: &Value) {
     match (under, over) {
         (_, Value::Null) => {}
@@ -546,8 +538,7 @@ fn merge(under: &mut Value, over: &Value) {
     }
 }
 
-/// A kubeconfig whose user is known by the certificate and key in these files. The components read them again when they
-/// change.
+/// Builds a kubeconfig that refers to certificate files by path, so that components reload them when they change.
 pub fn kubeconfig(server: &str, ca_file: &str, user: &str, certificate: &str, key: &str) -> String {
     let document = json!({
         "apiVersion": "v1", "kind": "Config", "current-context": "default",
@@ -646,7 +637,7 @@ mod tests {
             let document: Value = serde_json::from_str(&c.kubelet_file().1).unwrap();
             assert_eq!(document["maxPods"], 20);
             assert_eq!(document["authentication"]["webhook"]["enabled"], false);
-            assert_eq!(document["authentication"]["anonymous"]["enabled"], false, "the rest stays");
+            assert_eq!(document["authentication"]["anonymous"]["enabled"], false, "other keys are kept");
             assert_eq!(document["registerWithTaints"][0]["effect"], "NoSchedule");
             assert!(c.kubelet().command.contains(&"--node-labels=disk=ssd".to_owned()));
         });

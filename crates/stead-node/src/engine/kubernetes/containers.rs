@@ -1,8 +1,8 @@
-//! The container images that a node's image brings, given to its runtime.
+//! Imports the container images bundled in the node image into containerd.
 //!
-//! An import makes the runtime read, hash and copy each layer, which was a third of all the processor time of a new cluster.
-//! So layers are put where the runtime keeps its content, and it is only told of them. They are as trustworthy as the
-//! node's programs, which come with them.
+//! A normal import reads, hashes and copies every layer, which took a third of a new cluster's CPU time. Layers are
+//! therefore written straight into containerd's content store and only registered with it. They need no verification,
+//! because they come from the same image as the node's binaries.
 
 use super::{EAGER_POLL, IMPORT_TIMEOUT, Member, error::KubernetesError, paths};
 use crate::{blocking::blocking, chain, command::run_on, files};
@@ -16,17 +16,17 @@ use std::{
 use stead_os::{CommandError, Program};
 use tokio::time::sleep;
 
-/// Where the runtime keeps content: a file for each, named by its SHA-256 (containerd, `plugins/content/local`).
+/// containerd's content store, with one file per blob named by its SHA-256 (`plugins/content/local`).
 const CONTENT: &str = "/var/lib/containerd/io.containerd.content.v1.content/blobs/sha256";
-/// The folder of content in an image's archive (OCI image layout).
+/// The blob directory in an OCI image layout.
 const BLOBS: &str = "blobs/sha256";
-/// Content of at least so many bytes is a layer, which the runtime need not see to know an image.
+/// Blobs of at least this many bytes are treated as layers, which containerd does not need in order to import an image.
 const LAYER_BYTES: u64 = 1 << 20;
 
-/// How often an image is brought to a runtime that has too much to do.
+/// Import attempts per image. An overloaded containerd can time out.
 const ATTEMPTS: u32 = 3;
 
-/// A layer that the runtime has, but has not been told of.
+/// A layer that is in the content store but not yet registered with containerd.
 #[derive(Debug)]
 struct Layer {
     hash: String,
@@ -39,12 +39,13 @@ fn files_in(folder: &str) -> impl Iterator<Item = PathBuf> {
 }
 
 impl Member {
-    /// Gives the image's container images to the runtime. Their layers are unpacked where a pod uses them.
+    /// Imports all bundled images. Their layers are only unpacked when a pod uses them.
     pub(super) async fn import(self: Arc<Self>) {
         while !Path::new(paths::RUNTIME).exists() {
             sleep(EAGER_POLL / 5).await;
         }
-        // What a power cut left half written: the runtime would not clean up past a name that is no hash.
+        // Remove partial files left by a power loss. containerd's garbage collection stops at a name that is not a
+        // hash.
         for left in files_in(CONTENT).filter(|path| path.extension().is_some()) {
             let _ = fs::remove_file(left);
         }
@@ -54,7 +55,8 @@ impl Member {
             for _ in 0..ATTEMPTS {
                 let Err(e) = self.import_one(archive.clone()).await else { break };
                 self.handle.warn(format!("kubernetes: {}", chain(&e)));
-                // An image without its layers would be worse than none; a damaged archive or a full disk stays as it is.
+                // Retry containerd failures, which could leave an image without its layers. A damaged archive or a full
+                // disk will not recover.
                 if !matches!(e, KubernetesError::Program { .. }) {
                     break;
                 }
@@ -70,7 +72,7 @@ impl Member {
             io::ErrorKind::StorageFull => KubernetesError::File { path: CONTENT.into(), source },
             _ => KubernetesError::File { path, source },
         })?;
-        // The image first: content that nothing refers to is removed.
+        // Import the image first, because containerd garbage-collects unreferenced content.
         self.tell_runtime(&["images", "import", "--local", "--no-unpack", "-"], image).await?;
         for Layer { hash, size, content } in layers {
             let size = format!("--expected-size={size}");
@@ -88,10 +90,7 @@ impl Member {
     }
 }
 
-/// Puts the layers of an archive into `content`. Returns the archive without them, and the layers. Blocks.
-///
-/// # Errors
-/// The archive is damaged, or a layer cannot be written.
+/// Copies an archive's layers into `content`. Returns the archive without its layers, and the layers. Blocks on I/O.
 fn lay_out(archive: &Path, content: &Path) -> io::Result<(File, Vec<Layer>)> {
     let (mut source, mut layers) = (File::open(archive)?, Vec::new());
     let mut rest = tar::Builder::new(File::from(memfd_create("image", MemfdFlags::CLOEXEC)?));
@@ -105,7 +104,7 @@ fn lay_out(archive: &Path, content: &Path) -> io::Result<(File, Vec<Layer>)> {
             continue;
         };
         let place = content.join(hash);
-        // The runtime removes what it was not told of, at any moment, and cannot take away what is open.
+        // containerd can delete unregistered blobs at any time, so keep the file open.
         let content = loop {
             if let Ok(there) = File::open(&place)
                 && there.metadata()?.len() == size
@@ -129,7 +128,7 @@ fn lay_out(archive: &Path, content: &Path) -> io::Result<(File, Vec<Layer>)> {
 mod tests {
     use super::*;
 
-    /// An archive with a manifest and a layer, as they are named here.
+    /// Writes an archive with a manifest and one layer.
     fn archive(path: &Path, layer: &[u8]) {
         let mut builder = tar::Builder::new(File::create(path).unwrap());
         for (name, content) in
@@ -149,7 +148,7 @@ mod tests {
         let (file, content) = (dir.path().join("a.tar"), dir.path().join("content"));
         let layer: Vec<u8> = (0..LAYER_BYTES + 7).map(|n| (n % 251) as u8).collect();
         archive(&file, &layer);
-        // What a power cut left is written anew.
+        // A partial blob left by a power loss is rewritten.
         fs::create_dir(&content).unwrap();
         fs::write(content.join("bb"), "half").unwrap();
         for _ in 0..2 {

@@ -1,5 +1,4 @@
-//! Moving the pods of a node elsewhere, as `kubectl drain` does: no new pods, then an eviction for each, which
-//! PodDisruptionBudgets may hold up.
+//! Drains a node like `kubectl drain`: cordons it, then evicts its pods while respecting PodDisruptionBudgets.
 
 use super::api::{Api, ApiError, Patch};
 use serde_json::{Value, json};
@@ -7,39 +6,33 @@ use std::time::Duration;
 use stead_model::NodeName;
 use tokio::time::{Instant, sleep};
 
-/// Pause between two looks at what is left.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Who runs the controllers; renewed every two seconds.
+/// The controller manager's leader lease, which is renewed every two seconds.
 const CONTROLLERS: &str =
     "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager";
-/// How long controllers may take to work again.
+/// How long to wait for a controller manager to become leader.
 const CONTROLLERS_PATIENCE: Duration = Duration::from_secs(40);
-/// New ones know the cluster after this time.
+/// Time that a new leader needs to sync its caches.
 const STEADY: Duration = Duration::from_secs(3);
 
-/// Pods are still on a node when its time is over.
+/// A node could not be drained.
 #[derive(Debug, thiserror::Error)]
 pub enum DrainError {
-    /// A request failed.
     #[error("cannot drain {node}")]
     Api {
-        /// The node.
         node: NodeName,
-        /// Why.
         #[source]
         source: ApiError,
     },
-    /// A budget or a slow end holds pods there.
-    #[error("{node} still has pods after {} s, and gets no new ones: {pods}{}", patience.as_secs(), because(why))]
+    /// A disruption budget or slow termination kept pods on the node.
+    #[error("{node} is cordoned but still has pods after {} s: {pods}{}", patience.as_secs(), because(why))]
     Late {
-        /// The node.
         node: NodeName,
-        /// The time it had.
         patience: Duration,
-        /// Their names.
+        /// The names of up to five remaining pods.
         pods: String,
-        /// Why the API refuses to evict them, if it does.
+        /// The API server's reason for rejecting an eviction, if any.
         why: Option<String>,
     },
 }
@@ -48,15 +41,12 @@ fn because(why: &Option<String>) -> String {
     why.as_ref().map(|w| format!(" ({w})")).unwrap_or_default()
 }
 
-/// Path of a Node.
+/// Returns the API path of a Node.
 pub fn path(node: &NodeName) -> String {
     format!("/api/v1/nodes/{node}")
 }
 
-/// Lets new pods onto a node, or keeps them away. Succeeds if there is no such node.
-///
-/// # Errors
-/// The API refused or did not answer.
+/// Cordons or uncordons a node. Succeeds if the node does not exist.
 pub async fn schedule(api: &Api, node: &NodeName, allowed: bool) -> Result<(), ApiError> {
     let change = json!({ "spec": { "unschedulable": if allowed { Value::Null } else { true.into() } } });
     match api.patch(&path(node), Patch::Merge, &change).await {
@@ -65,10 +55,7 @@ pub async fn schedule(api: &Api, node: &NodeName, allowed: bool) -> Result<(), A
     }
 }
 
-/// What would be lost with a node: claims whose volume is on it alone, and pods that nobody makes again.
-///
-/// # Errors
-/// The API refused or did not answer.
+/// Lists what would be lost with a node: claims whose volume exists only there, and pods without a controller.
 pub async fn only_there(api: &Api, node: &NodeName) -> Result<Vec<String>, ApiError> {
     let volumes = api.get("/api/v1/persistentvolumes").await?;
     let pods = api.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName={node}")).await?;
@@ -81,8 +68,8 @@ fn lost_with(node: &NodeName, volumes: &[Value], pods: &[Value]) -> Vec<String> 
         let text = |key: &str| of[key].as_str().unwrap_or_default().to_owned();
         format!("{}/{}", text("namespace"), text("name"))
     };
-    // A volume is on the nodes of any of its terms; all conditions of a term must hold, so one that names this node alone
-    // is enough.
+    // Selector terms are ORed and their conditions ANDed. A volume is node-local if every term has a condition that
+    // matches only this node.
     let is_there = |volume: &&Value| {
         let only = |c: &Value| c["operator"] == "In" && c["values"] == json!([node]);
         let only_here = |term: &Value| {
@@ -99,8 +86,8 @@ fn lost_with(node: &NodeName, volumes: &[Value], pods: &[Value]) -> Vec<String> 
     claims.chain(alone.map(|pod| format!("pod {}", name(&pod["metadata"])))).collect()
 }
 
-/// Whether a pod is to leave: those of DaemonSets and the node's own stay, ended ones need nothing. Nobody makes a pod
-/// without an owner again: it waits for a node that `comes_back`.
+/// Returns whether a pod must be evicted. DaemonSet pods, static pods and finished pods stay. A pod without a
+/// controller would not be recreated, so it also stays if the node `comes_back`.
 fn is_to_leave(pod: &Value, comes_back: bool) -> bool {
     let owners = pod["metadata"]["ownerReferences"].as_array();
     if comes_back && owners.is_none_or(Vec::is_empty) {
@@ -112,10 +99,7 @@ fn is_to_leave(pod: &Value, comes_back: bool) -> bool {
     !of_daemon && !mirror && !ended
 }
 
-/// Asks a pod to leave its node.
-///
-/// # Errors
-/// A budget allows no more at the moment (429), there is no such pod, or no answer.
+/// Requests a pod's eviction. Fails with status 429 while a disruption budget forbids it.
 pub async fn evict(api: &Api, pod: &Value) -> Result<Value, ApiError> {
     let (space, name) = (&pod["metadata"]["namespace"], &pod["metadata"]["name"]);
     let eviction = json!({
@@ -129,9 +113,10 @@ pub async fn evict(api: &Api, pod: &Value) -> Result<Value, ApiError> {
     api.post(&path, &eviction).await
 }
 
-/// Waits until the controllers work: when the control plane that ran them stops, others take over after a quarter of a minute.
-/// Until then Services keep sending connections to pods that are gone, so none may go. Not for ever: without controllers nothing
-/// takes the place of pods either, and the drain says so.
+/// Waits until a controller manager holds and renews the leader lease, or until a timeout.
+///
+/// After the leader's node stops, failover takes about 15 s. Services are not updated in that time and would keep
+/// routing to evicted pods.
 pub async fn await_controllers(api: &Api) {
     let until = Instant::now() + CONTROLLERS_PATIENCE;
     let mut seen: Option<Value> = None;
@@ -150,10 +135,8 @@ pub async fn await_controllers(api: &Api) {
     }
 }
 
-/// Keeps new pods away from a node and evicts those on it, within this time. `comes_back`: it is only restarted.
-///
-/// # Errors
-/// [`DrainError`]; the node then still takes no new pods.
+/// Cordons a node and evicts its pods. `comes_back` means that the node is only being restarted. On failure the node
+/// stays cordoned.
 pub async fn drain(
     api: &Api,
     node: &NodeName,
@@ -176,7 +159,7 @@ pub async fn drain(
             match evict(api, pod).await {
                 Ok(_) => {}
                 Err(e) if e.is_missing() => {}
-                // A budget allows no more at the moment.
+                // A disruption budget currently forbids the eviction.
                 Err(ApiError::Status { code: 429, message, .. }) => why = Some(message),
                 Err(e) => return Err(failed(e)),
             }
@@ -221,7 +204,7 @@ mod tests {
         let pod = |owner: &str, phase: &str| json!({ "metadata": { "ownerReferences": [{ "kind": owner }] }, "status": { "phase": phase } });
         let alone = json!({ "status": { "phase": "Pending" } });
         assert!(is_to_leave(&pod("ReplicaSet", "Running"), true) && is_to_leave(&alone, false));
-        assert!(!is_to_leave(&alone, true), "it would be lost");
+        assert!(!is_to_leave(&alone, true), "an unmanaged pod would be lost");
         assert!(!is_to_leave(&pod("DaemonSet", "Running"), false));
         assert!(!is_to_leave(&pod("Job", "Succeeded"), false));
         let own = json!({ "metadata": { "annotations": { "kubernetes.io/config.mirror": "x" } } });

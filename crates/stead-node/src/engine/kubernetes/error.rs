@@ -5,117 +5,89 @@ use std::{io, path::PathBuf, time::Duration};
 use stead_model::{ClusterName, NodeName};
 use stead_os::CommandError;
 
-/// An action on Kubernetes failed.
+/// An operation on the Kubernetes engine failed.
 #[derive(Debug, thiserror::Error)]
 pub enum KubernetesError {
-    /// A request to the API or to the database failed.
+    /// A request to the API server or etcd failed.
     #[error("cannot {action}")]
     Api {
-        /// What was tried.
         action: &'static str,
-        /// Why.
         #[source]
         source: ApiError,
     },
-    /// A certificate or key cannot be made.
-    #[error("certificates of the cluster")]
+    #[error("cannot create the cluster's certificates")]
     Pki(#[from] PkiError),
-    /// A file of the configuration cannot be read or written.
-    #[error("cannot use {path}")]
+    #[error("cannot access {path}")]
     File {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The token cannot be used here.
-    #[error("cannot join")]
+    #[error("cannot join the cluster")]
     Ticket(#[from] TicketError),
-    /// Pods stay on a node.
     #[error(transparent)]
     Drain(#[from] DrainError),
-    /// Something would be lost with a node.
+    /// Removing the node would lose data.
     #[error(
-        "{node} has what no other node would get: {what}. Move it or delete it with kubectl, then repeat the command"
+        "removing {node} would lose resources that exist only on it: {what}. Move or delete them with \
+         kubectl, then run the command again"
     )]
     OnlyThere {
-        /// The node.
         node: NodeName,
-        /// Its volumes and pods.
+        /// A list of volumes and pods.
         what: String,
     },
-    /// A manifest cannot be applied.
-    #[error("cannot set the cluster up")]
+    #[error("cannot apply the cluster's built-in manifests")]
     Manifest(#[from] ManifestError),
-    /// A program failed.
     #[error("cannot {action}")]
     Program {
-        /// What was tried.
         action: &'static str,
-        /// Why.
         #[source]
         source: CommandError,
     },
-    /// kubeadm failed.
     #[error("`{command}` failed: {said}")]
     Kubeadm {
-        /// Its name and arguments.
         command: String,
-        /// What it said last.
+        /// The last lines of kubeadm's output.
         said: String,
     },
-    /// Only a control plane can do this.
-    #[error("{0} is a worker: ask a control plane")]
+    #[error("{0} is a worker: send this request to a control plane")]
     Worker(String),
-    /// It does not get ready.
-    #[error("{what} after {} s{}", patience.as_secs(), last(why))]
+    #[error("timed out waiting for {what} after {} s{}", patience.as_secs(), last(why))]
     Late {
-        /// What is not there, as a sentence.
         what: &'static str,
-        /// The time it had.
         patience: Duration,
-        /// What was seen last.
+        /// The last error or status observed.
         why: Option<String>,
     },
-    /// A component ends again and again.
-    #[error("{service} does not start: `stead logs {cluster} {node} {service}` says why")]
+    /// A component crashes repeatedly.
+    #[error("{service} keeps crashing: see `stead logs {cluster} {node} {service}`")]
     Ends {
-        /// Its service.
         service: &'static str,
-        /// Whose it is.
         cluster: ClusterName,
-        /// Where.
         node: NodeName,
     },
-    /// etcd ends again and again.
+    /// etcd crashes repeatedly, or its data is missing.
     #[error(
-        "the database of this control plane does not start ({why}); its log says more. Return to a backup if it is damaged"
+        "etcd does not start on this control plane ({why}): check its log, and restore a backup if the \
+         database is damaged"
     )]
     Database {
-        /// How it ended last.
         why: String,
     },
-    /// The database has no room.
-    #[error("{path} has {free_mib} MiB left, which is too little for etcd: remove files or enlarge the disk")]
+    #[error("{path} has only {free_mib} MiB free, which is too little for etcd: delete files or enlarge the disk")]
     Full {
-        /// Where.
         path: PathBuf,
-        /// The room that is left.
         free_mib: u64,
     },
-    /// There is a database that this node has not made.
-    #[error("{directory} has a database of another cluster: move it to another directory")]
+    /// A new node found an etcd database that it did not create.
+    #[error("{directory} contains the etcd database of another cluster: move it elsewhere")]
     Occupied {
-        /// Where.
         directory: PathBuf,
     },
-    /// The node changed its part.
-    #[error("this node is a {is}, and its spec says {should}: remove it from the cluster first")]
+    #[error("this node is a {is}, but its spec makes it a {should}: remove it from the cluster before changing its role")]
     Part {
-        /// What it is.
         is: &'static str,
-        /// What it should be.
         should: &'static str,
     },
 }
@@ -130,7 +102,7 @@ impl From<(PathBuf, io::Error)> for KubernetesError {
     }
 }
 
-/// Adds the action to the API's error.
+/// Returns a closure that wraps an API error with the action that failed.
 pub fn api(action: &'static str) -> impl FnOnce(ApiError) -> KubernetesError {
     move |source| KubernetesError::Api { action, source }
 }

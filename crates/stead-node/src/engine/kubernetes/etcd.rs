@@ -1,18 +1,18 @@
-//! etcd's members, through the JSON gateway that each of them serves.
+//! Manages etcd membership through its JSON gateway.
 
 use super::api::{Api, ApiError};
 use serde_json::{Value, json};
 
-/// A member of the database.
+/// An etcd member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its id: a number of 64 bits, in decimal.
+    /// A 64-bit ID, in decimal.
     pub id: String,
-    /// Its name; empty until it has started.
+    /// Empty until the member has started.
     pub name: String,
-    /// Where the others reach it.
+    /// The member's peer URL.
     pub peer: String,
-    /// Whether it has no vote yet.
+    /// Whether the member is a non-voting learner.
     pub learner: bool,
 }
 
@@ -27,27 +27,21 @@ fn members_of(answer: &Value) -> Vec<Member> {
     answer["members"].as_array().into_iter().flatten().map(member).collect()
 }
 
-/// The members.
-///
-/// # Errors
-/// There is no quorum, or no answer.
+/// Lists the members. Fails without quorum.
 pub async fn members(api: &Api) -> Result<Vec<Member>, ApiError> {
     Ok(members_of(&api.post("/v3/cluster/member/list", &json!({})).await?))
 }
 
-/// Removes a member.
-///
-/// # Errors
-/// The others are too few without it, or there is no answer.
+/// Removes a member. Fails if the cluster would lose quorum.
 pub async fn remove(api: &Api, member: &Member) -> Result<(), ApiError> {
     api.post("/v3/cluster/member/remove", &json!({ "ID": member.id })).await.map(drop)
 }
 
-/// Adds a member without a vote: the others keep their quorum while it starts. Returns its id and all members as
-/// `--initial-cluster` takes them. What an earlier attempt left of it is removed first.
+/// Adds a member as a learner, so that quorum is unaffected while it starts. Any leftover member with the same name or
+/// URL is removed first. Returns the new ID and the `--initial-cluster` value.
 ///
 /// # Errors
-/// Another learner is on its way, members are unwell, or there is no answer.
+/// Fails while another learner exists or members are unhealthy.
 pub async fn add(api: &Api, name: &str, peer: &str) -> Result<(String, String), ApiError> {
     for old in members(api).await?.iter().filter(|m| m.name == name || m.peer == peer) {
         remove(api, old).await?;
@@ -60,10 +54,7 @@ pub async fn add(api: &Api, name: &str, peer: &str) -> Result<(String, String), 
     Ok((answer["member"]["ID"].as_str().unwrap_or_default().to_owned(), members))
 }
 
-/// Gives a learner its vote.
-///
-/// # Errors
-/// It has not caught up yet, or there is no answer.
+/// Promotes a learner to a voting member. Fails until it has caught up.
 pub async fn promote(api: &Api, id: &str) -> Result<(), ApiError> {
     api.post("/v3/cluster/member/promote", &json!({ "ID": id })).await.map(drop)
 }

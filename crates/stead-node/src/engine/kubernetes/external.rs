@@ -1,7 +1,8 @@
-//! Addresses of Services on the cluster's own network: those of type LoadBalancer get one out of a range, and one node
-//! answers for each address, another when that node is gone.
+//! A layer 2 load balancer for Services.
 //!
-//! Pure but for [`announce`]. Every node makes the same plan from the same lists, so nobody has to be asked.
+//! Each Service of type LoadBalancer gets an address from a pool. One node holds each address, and another takes over
+//! if it fails. Every node computes the same [`plan`] from the same watched lists, so no coordination is needed. Only
+//! [`announce`] has side effects.
 
 use ipnet::IpNet;
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto, sendto, socket_with, sockopt};
@@ -13,35 +14,34 @@ use std::{
 };
 use stead_model::{NodeName, names::MacAddress};
 
-/// Annotation of a Node: whether connections to Services get anywhere through it. A Node is ready before that, and one of
-/// somebody else's never has it.
+/// Node annotation that reports whether the node can forward Service traffic. A Node becomes Ready before that, and
+/// nodes that Stead does not manage never get it.
 pub const SERVES: &str = "stead/serves";
-/// Label of control planes.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
-/// Port that discards what it gets (RFC 863).
+/// The discard port (RFC 863).
 const DISCARD: u16 = 9;
 
-/// What a node does about the addresses of Services.
+/// The load balancer work for one node.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct ExternalPlan {
-    /// Addresses that this node answers for.
+    /// The addresses that this node holds.
     pub own: BTreeSet<IpAddr>,
-    /// Services that get addresses: path of the status, and its change. Only one control plane has any.
+    /// Status patches that assign addresses, by API path. Empty except on the leading control plane.
     pub given: Vec<(String, Value)>,
 }
 
-/// Where addresses of Services may be.
+/// The address ranges that Services may use.
 #[derive(Debug, Clone, Default)]
 pub struct Ranges {
-    /// For Services of type LoadBalancer.
+    /// The pool for Services of type LoadBalancer.
     pub pool: Vec<IpNet>,
-    /// The prefixes of the cluster's network: external addresses elsewhere are somebody else's to route.
+    /// The cluster network's prefixes. External IPs outside them must be routed by other means.
     pub network: Vec<IpNet>,
-    /// Addresses of machines there, besides the nodes.
+    /// Addresses of other machines on that network, which Services must not take.
     pub machines: BTreeSet<IpAddr>,
 }
 
-/// Makes the plan. `slices`: the EndpointSlices, needed if a Service [is local](is_local).
+/// Computes this node's plan. The EndpointSlices in `slices` are only needed if a Service [is local](is_local).
 pub fn plan(
     services: &[Value],
     nodes: &[Value],
@@ -50,11 +50,11 @@ pub fn plan(
     ranges: &Ranges,
 ) -> ExternalPlan {
     let Ranges { pool, network, machines } = ranges;
-    // Whoever may make Services could otherwise take the address of a node, or of the host.
+    // Otherwise any user who can create a Service could hijack the address of a node or the host.
     let of_nodes = nodes.iter().flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten());
     let machines: BTreeSet<IpAddr> =
         of_nodes.filter_map(|a| parsed(&a["address"])).chain(machines.iter().copied()).collect();
-    // A cordoned node is about to stop: its addresses move before, if they can.
+    // A cordoned node is about to stop, so move its addresses away if another node can take them.
     let cordoned = |n: &Value| n["spec"]["unschedulable"] == true;
     let serves = |n: &&Value| is_ready(n) && n["metadata"]["annotations"][SERVES] == "true";
     let mut ready: Vec<&str> =
@@ -68,7 +68,7 @@ pub fn plan(
         taken.extend(ingress(service).into_iter().filter(|a| is_in(pool, a)).map(|a| (a, i)));
     }
     let mut plan = ExternalPlan::default();
-    // With the nodes that may answer; empty: all.
+    // Each address with its preferred nodes. An empty set means any node.
     let mut addresses: BTreeMap<IpAddr, BTreeSet<&str>> = BTreeMap::new();
     for (i, service) in services.iter().enumerate() {
         let near = if is_local(service) { nodes_with_pods(service, slices) } else { BTreeSet::new() };
@@ -112,12 +112,12 @@ pub fn plan(
     plan
 }
 
-/// Whether a Service keeps the clients' addresses: then only nodes with one of its pods pass connections on.
+/// Returns whether a Service preserves client addresses, in which case only nodes with one of its pods forward traffic.
 pub fn is_local(service: &Value) -> bool {
     service["spec"]["externalTrafficPolicy"] == "Local"
 }
 
-/// The nodes that have a ready pod of a Service.
+/// Returns the nodes that have a ready pod of a Service.
 fn nodes_with_pods<'a>(service: &Value, slices: &'a [Value]) -> BTreeSet<&'a str> {
     let (own, space) = (&service["metadata"]["name"], &service["metadata"]["namespace"]);
     let slices = slices.iter().filter(|s| {
@@ -131,19 +131,19 @@ fn name(node: &Value) -> Option<&str> {
     node["metadata"]["name"].as_str()
 }
 
-/// Whether this node does what one control plane does for all: the first by name that is ready.
+/// Returns whether this node performs cluster-wide tasks, as the first ready control plane by name.
 pub fn leads(nodes: &[Value], own: &NodeName) -> bool {
     let able = nodes.iter().filter(|n| is_ready(n) && n["metadata"]["labels"].get(CONTROL_PLANE).is_some());
     able.filter_map(name).min() == Some(own.as_str())
 }
 
-/// Whether a Node or a pod is ready.
+/// Returns whether a Node or pod has the Ready condition.
 pub fn is_ready(resource: &Value) -> bool {
     let conditions = resource["status"]["conditions"].as_array();
     conditions.is_some_and(|all| all.iter().any(|c| c["type"] == "Ready" && c["status"] == "True"))
 }
 
-/// Whether it is a load balancer that nobody else provides.
+/// Returns whether a Service is a LoadBalancer without a `loadBalancerClass`.
 fn is_ours(service: &Value) -> bool {
     service["spec"]["type"] == "LoadBalancer" && service["spec"]["loadBalancerClass"].is_null()
 }
@@ -161,23 +161,23 @@ fn is_in(ranges: &[IpNet], address: &IpAddr) -> bool {
     ranges.iter().any(|range| range.contains(address))
 }
 
-/// The node that answers for an address: the one with the highest rank for it. When a node goes, only its addresses move.
+/// Picks an address's node by rendezvous hashing, so that a node failure only moves that node's addresses.
 fn answering<'a>(ready: &[&'a str], address: &IpAddr) -> Option<&'a str> {
     ready.iter().copied().max_by_key(|node| (rank(node, address), *node))
 }
 
-/// FNV-1a over name and address.
+/// Hashes the address and node name with FNV-1a.
 fn rank(node: &str, address: &IpAddr) -> u64 {
     let text = format!("{address} {node}");
     text.bytes()
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Tells the neighbours that an address is here now; they may remember the node that had it before. `elsewhere`: an address
-/// of the same network that nobody has, so that the kernel has to ask everybody for it, in the name of `address`. Blocks.
+/// Updates the neighbours' ARP or NDP caches after an address has moved to this node. If this fails, they recover
+/// within half a minute. Blocks on I/O.
 ///
-/// # Errors
-/// The packet cannot be sent: then neighbours notice within half a minute.
+/// For IPv4, `unused` is an unassigned address on the same network. Sending to it makes the kernel broadcast an ARP
+/// request from `address`.
 pub fn announce(address: IpAddr, elsewhere: Option<IpAddr>, mac: MacAddress, link: u32) -> io::Result<()> {
     match address {
         IpAddr::V4(_) => {
@@ -202,7 +202,8 @@ pub fn announce(address: IpAddr, elsewhere: Option<IpAddr>, mac: MacAddress, lin
     Ok(())
 }
 
-/// An unsolicited neighbour advertisement that replaces what is known (RFC 4861, 4.4); the kernel adds the checksum.
+/// Builds an unsolicited neighbour advertisement with the override flag (RFC 4861, section 4.4). The kernel adds the
+/// checksum.
 fn advertisement(address: Ipv6Addr, mac: MacAddress) -> Vec<u8> {
     let mut message = vec![136, 0, 0, 0, 0x20, 0, 0, 0];
     message.extend(address.octets());
@@ -270,7 +271,7 @@ mod tests {
             .flat_map(|n| [slice(&format!("s{n}"), "node2", true), slice(&format!("s{n}"), "node1", false)])
             .collect();
         assert_eq!(made_with(&services, &nodes, &slices, "node2").own.len(), 4);
-        // Without a pod anywhere it does not matter who refuses.
+        // If the Service has no pods, any node may hold the address.
         let all = ["node1", "node2", "node3"].map(|n| made_with(&services, &nodes, &[], n).own.len());
         assert_eq!(all.iter().sum::<usize>(), 4);
     }
@@ -287,7 +288,7 @@ mod tests {
         nodes[first]["spec"] = json!({ "unschedulable": true });
         assert_eq!(holder(&nodes), 1 - first);
         nodes[1 - first]["spec"] = json!({ "unschedulable": true });
-        assert_eq!(holder(&nodes), first, "somebody has to");
+        assert_eq!(holder(&nodes), first, "if all nodes are cordoned, one must still hold the address");
     }
 
     #[test]
@@ -323,8 +324,8 @@ mod tests {
                 status("c", r#"{"ip":"10.88.0.243"}"#),
             ]
         );
-        assert!(made(&services, &nodes, "node2").given.is_empty(), "a worker gives nothing");
-        // Somebody copied an address to another Service: the later one keeps it, the other gets a new one.
+        assert!(made(&services, &nodes, "node2").given.is_empty(), "a worker assigns no addresses");
+        // If two Services have the same address, the later one keeps it and the other gets a new one.
         services[2] = service("c", &["IPv4"], &["10.88.0.241"]);
         assert_eq!(made(&services, &nodes, "node1").given.len(), 2);
     }
@@ -342,7 +343,7 @@ mod tests {
         nodes[1] = node("node2", "Unknown", false);
         let after = owned(&nodes);
         assert!(after[1].is_empty());
-        assert!(after[0].is_superset(&before[0]) && after[2].is_superset(&before[2]), "the others stay");
+        assert!(after[0].is_superset(&before[0]) && after[2].is_superset(&before[2]), "the other nodes keep their addresses");
         assert_eq!(after.iter().map(BTreeSet::len).sum::<usize>(), 9);
     }
 }

@@ -1,4 +1,4 @@
-//! How a node becomes a member: as the first control plane, by a ticket, or as what it was before a reboot.
+//! Makes a node a cluster member: by forming a new cluster, by joining with a token, or by resuming after a reboot.
 
 use super::{
     API_PATIENCE, EAGER_POLL, Member, READY_PATIENCE, RETRY_PAUSE, STOP_PATIENCE, WATCH_POLL, balancer,
@@ -26,14 +26,14 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How often the firewall is asked to refuse clients, or to take that back.
+/// Attempts to add or remove the firewall rule that blocks API clients.
 const NFT_ATTEMPTS: u32 = 5;
-/// How long a member's Node may be missing: a node that is removed from the cluster stops sooner.
+/// How long a member's Node may be missing before it registers again. A node that is being removed stops sooner than
+/// this.
 const DELETED_PATIENCE: Duration = Duration::from_secs(20);
 
-/// Forming and joining.
 impl Member {
-    /// Runs until the node stops.
+    /// Bootstraps and monitors the node until it stops.
     pub(super) async fn run(self: Arc<Self>, services: Supervisor) {
         let _ = self.services.set(services);
         let directory = self.directory.clone();
@@ -73,11 +73,11 @@ impl Member {
         }
     }
 
-    /// Has the kubelet register anew, which it does when it starts: somebody deleted its Node.
+    /// Restarts the kubelet so that it registers again after its Node was deleted.
     async fn register_again(self: &Arc<Self>) {
-        self.handle.note(EventKind::Engine, "kubernetes: the Node was deleted, and is registered again");
+        self.handle.note(EventKind::Engine, "kubernetes: the Node object was deleted; registering again");
         self.restart_kubelet().await;
-        // What the kubelet does not write on it.
+        // Restore the annotation and labels that the kubelet does not set.
         let me = Arc::clone(self);
         self.keep(async move {
             me.offer_to_serve().await;
@@ -87,7 +87,7 @@ impl Member {
         });
     }
 
-    /// Starts what every node has, member or not: the runtime with the image's containers, and the way to the API.
+    /// Starts what every node runs, even before it joins: containerd, the image import and the API load balancer.
     pub(super) async fn start_runtime(self: &Arc<Self>) -> Result<(), KubernetesError> {
         let context = self.context(true);
         let mut files = vec![context.runtime_file()];
@@ -103,7 +103,7 @@ impl Member {
         Ok(())
     }
 
-    /// Brings the node to what it was, or forms a cluster, or waits for a ticket.
+    /// Resumes the existing membership, forms a new cluster, or waits for a join token. Retries until it succeeds.
     pub(super) async fn begin(self: &Arc<Self>) {
         loop {
             let _forming = self.forming.lock().await;
@@ -115,11 +115,11 @@ impl Member {
                     (_, EngineRole::Init) => self.form().await,
                     (Phase::Forming, _) => {
                         self.forget().await?;
-                        self.wait_for_ticket("waits for a join ticket");
+                        self.wait_for_ticket("waiting for a join token");
                         Ok(())
                     }
                     (Phase::Fresh, _) => {
-                        self.wait_for_ticket("waits for a join ticket");
+                        self.wait_for_ticket("waiting for a join token");
                         Ok(())
                     }
                 }
@@ -146,7 +146,7 @@ impl Member {
         let memory = Memory { phase: Phase::Forming, control_plane: true, alone: true, ..Memory::default() };
         self.remember(memory.clone()).await?;
         let mut random = [0; 32];
-        // Never short for so few bytes (getrandom(2)).
+        // A request this small is never short; see getrandom(2).
         let filled = rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty());
         filled.map_err(|e| KubernetesError::File { path: "/dev/urandom".into(), source: e.into() })?;
         let keys = pki::ClusterKeys::create(random, now())?;
@@ -154,11 +154,11 @@ impl Member {
         let members = context.database_member();
         self.control_plane(&keys, &members, None, true).await?;
         self.remember(Memory { phase: Phase::Member, ..memory }).await?;
-        self.handle.note(EventKind::Engine, "kubernetes: a new cluster is there");
+        self.handle.note(EventKind::Engine, "kubernetes: formed a new cluster");
         self.start_node().await
     }
 
-    /// Starts a member as what it was.
+    /// Starts the components of an existing member.
     pub(super) async fn come_back(self: &Arc<Self>, memory: Memory) -> Result<(), KubernetesError> {
         let part = |control_plane| if control_plane { "control plane" } else { "worker" };
         if memory.control_plane != self.part.control_plane {
@@ -167,15 +167,15 @@ impl Member {
                 should: part(self.part.control_plane),
             });
         }
-        self.set(EngineState::Starting, Some("starting as the member that it was".into()));
+        self.set(EngineState::Starting, Some("resuming as a cluster member".into()));
         if memory.control_plane {
             let keys = blocking(install::keys).await?;
             self.control_planes.send_replace(targets(true, &memory.control_planes));
             let members = self.context(memory.alone).database_member();
-            // Without its database etcd would form a new cluster.
+            // Without its data, etcd would form a new cluster.
             let started = match !memory.replacing && repair::has_database() {
                 true => self.control_plane(&keys, &members, None, memory.alone).await,
-                false => Err(KubernetesError::Database { why: "it is gone".into() }),
+                false => Err(KubernetesError::Database { why: "its data directory is empty".into() }),
             };
             match started {
                 Err(KubernetesError::Database { .. }) if !memory.alone => {
@@ -191,7 +191,7 @@ impl Member {
             });
             if expired.await {
                 self.forget().await?;
-                self.wait_for_ticket("its certificates expired while it was off; waits for a join ticket");
+                self.wait_for_ticket("the node's certificates expired while it was off; waiting for a join token");
                 return Ok(());
             }
         }
@@ -199,7 +199,8 @@ impl Member {
         self.start_node().await
     }
 
-    /// Starts a control plane and returns once its API answers. `joins`: the ticket, when the others run already.
+    /// Starts a control plane and returns once its API server is ready. `joins` is the join token if other control
+    /// planes exist.
     pub(super) async fn control_plane(
         self: &Arc<Self>,
         keys: &pki::ClusterKeys,
@@ -221,13 +222,13 @@ impl Member {
         self.add(vec![context.database(members, joining)]);
         if let Some((ticket, own)) = joins.and_then(|t| Some((t, t.control_plane.as_ref()?))) {
             self.promote(ticket, &own.learner).await?;
-            // From now on the others count on its data: without it, two members of the database would have no quorum.
+            // This member now votes, so its data must be kept: a two-member etcd would lose quorum without it.
             let control_planes = ticket.control_planes.clone();
             let memory =
                 Memory { phase: Phase::Member, control_plane: true, control_planes, ..Memory::default() };
             self.remember(memory).await?;
         }
-        // Where there are others, clients go to them until this one is ready.
+        // Send clients to the other control planes until this one is ready.
         if !alone {
             self.refuse_clients(true).await;
         }
@@ -245,12 +246,12 @@ impl Member {
             }
             let why = chain(&e);
             if Instant::now() > until {
-                let what = "the API does not answer";
+                let what = "the API server to become ready";
                 return Err(KubernetesError::Late { what, patience: API_PATIENCE, why: Some(why) });
             }
             sleep(EAGER_POLL).await;
         }
-        // Also when it is alone now: it may have been refusing them when it was not.
+        // Unblock even a single control plane, since the rule may remain from when there were more.
         self.refuse_clients(false).await;
         self.control_planes.send_modify(|all| *all = targets(true, all));
         self.start_controllers(&context);
@@ -263,10 +264,10 @@ impl Member {
         Ok(())
     }
 
-    /// Lets nobody but this node connect to its API, or everybody again. An API that has just started answers that its clients
-    /// may do nothing, and they would take that for an answer; refused ones go to another control plane.
+    /// Blocks or unblocks remote connections to this node's API server. A server that has just started denies all
+    /// requests, which clients treat as final, whereas a refused connection makes them try another control plane.
     async fn refuse_clients(&self, refuse: bool) {
-        // Nobody is to stay out because the host had too much to do for a moment.
+        // Retry, so that a briefly overloaded host does not leave clients locked out.
         for _ in 0..NFT_ATTEMPTS {
             match network::refuse_clients(refuse, self.handle.reaper()).await {
                 Ok(()) => return,
@@ -276,7 +277,7 @@ impl Member {
         }
     }
 
-    /// Waits until the new member of the database has its vote: it gets it once it has caught up with the others.
+    /// Promotes the new etcd learner, retrying until it has caught up.
     pub(super) async fn promote(&self, ticket: &Ticket, learner: &str) -> Result<(), KubernetesError> {
         let until = Instant::now() + READY_PATIENCE;
         let mut why = None;
@@ -288,14 +289,14 @@ impl Member {
                 }
             }
             if Instant::now() > until {
-                let what = "the new member of etcd has not caught up";
+                let what = "the new etcd member to catch up";
                 return Err(KubernetesError::Late { what, patience: READY_PATIENCE, why });
             }
             sleep(EAGER_POLL).await;
         }
     }
 
-    /// Starts what runs pods, and follows the cluster.
+    /// Starts the kubelet, kube-proxy, the registry if this node hosts it, and the node's controllers.
     pub(super) async fn start_node(self: &Arc<Self>) -> Result<(), KubernetesError> {
         let context = self.context(true);
         if let Some((service, files)) =
@@ -315,7 +316,7 @@ impl Member {
         self.start_kubelet(&context).await
     }
 
-    /// Does for the cluster what each of its nodes does, and keeps the node as the cluster is.
+    /// Starts the controllers that run on every member.
     pub(super) fn follow_cluster(self: &Arc<Self>) {
         let viewer = self.viewer.clone();
         let (nodes, seen) = watch::channel(Vec::new());
@@ -347,7 +348,7 @@ impl Member {
             if let Err(e) = self.join_with(&ticket).await {
                 self.stop_all().await;
                 if self.recall().await?.phase == Phase::Member {
-                    // It has a vote in the database, so nothing may be forgotten: it starts again as the member that it is.
+                    // The node already votes in etcd, so keep its state and restart it as a member.
                     let me = Arc::clone(self);
                     tokio::spawn(async move { me.begin().await });
                     return Err(e);
@@ -357,7 +358,7 @@ impl Member {
                 self.wait_for_ticket(&format!("the last join failed: {}", chain(&e)));
                 return Err(e);
             }
-            self.handle.note(EventKind::Engine, "kubernetes: a member, and ready");
+            self.handle.note(EventKind::Engine, "kubernetes: joined the cluster");
         }
         self.await_ready().await?;
         Ok(self.last_seen())
@@ -395,14 +396,14 @@ impl Member {
                 return Ok(());
             }
             if Instant::now() > until {
-                let what = "the node is not ready";
+                let what = "the node to become ready";
                 return Err(KubernetesError::Late { what, patience: READY_PATIENCE, why: seen.detail });
             }
             sleep(EAGER_POLL).await;
         }
     }
 
-    /// Stops every component but the runtime, and what follows the cluster.
+    /// Stops the controllers and every component except containerd.
     pub(super) async fn stop_all(&self) {
         for task in self.tasks.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
             task.abort();
@@ -415,8 +416,8 @@ impl Member {
         self.stop_the_rest().await;
     }
 
-    /// Removes certificates, configuration and database of a membership that nobody has used. Pods' directories stay: they
-    /// may have mounts in them.
+    /// Deletes the certificates, configuration and database of an unused membership. Pod directories are kept, because
+    /// they may contain mounts.
     pub(super) async fn forget(&self) -> Result<(), KubernetesError> {
         let emptied = blocking(|| {
             for folder in [paths::ETC, paths::ETCD, paths::KUBELET_PKI] {
@@ -429,7 +430,7 @@ impl Member {
     }
 }
 
-/// Removes what a directory contains.
+/// Deletes a directory's contents.
 pub(super) fn empty(folder: &Path) -> std::io::Result<()> {
     let entries = match fs::read_dir(folder) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -446,7 +447,7 @@ pub(super) fn empty(folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Where the API is looked for: on this control plane first.
+/// Returns the API load balancer's targets, with the local API server first if `own` is set.
 pub(super) fn targets(own: bool, others: &[SocketAddr]) -> Vec<SocketAddr> {
     let rest = others.iter().filter(|o| !o.ip().is_loopback()).copied();
     own.then(own_api).into_iter().chain(rest).collect()

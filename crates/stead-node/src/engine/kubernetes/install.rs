@@ -1,7 +1,6 @@
-//! The files by which the components find each other and prove who they are: certificates, keys and kubeconfigs, in
-//! kubeadm's layout.
+//! Builds, writes and reads the components' certificates, keys and kubeconfigs, in kubeadm's layout.
 //!
-//! What they contain is a value; [`write`] puts them in place, [`keys`] reads the cluster's keys back.
+//! Most functions return file contents as values, which [`write`] then installs.
 
 use super::{
     components::{ConfigFile, Context, LOCAL_API_PORT, kubeconfig},
@@ -24,14 +23,13 @@ use stead_model::{
 };
 use time::OffsetDateTime;
 
-/// Group of those who may do everything, whatever the rules say.
+/// The superuser group, which bypasses authorization.
 const MASTERS: &str = "system:masters";
-/// Group of the nodes.
 const NODES: &str = "system:nodes";
-/// Name of the user that kube-proxy and the node's own look at the cluster are.
+/// The user as which kube-proxy and the node's own controllers read the cluster.
 pub const PROXY_USER: &str = "system:kube-proxy";
 
-/// Path of a certificate or key below the directory of keys.
+/// Returns the path of a file in the PKI directory.
 fn pki(name: &str) -> String {
     format!("{}/{name}", paths::PKI)
 }
@@ -40,10 +38,7 @@ fn pair(name: &str, pair: &Pair) -> [ConfigFile; 2] {
     [(pki(&format!("{name}.crt")), pair.certificate.clone()), (pki(&format!("{name}.key")), pair.key.clone())]
 }
 
-/// The files of a control plane. `operators`: the authority whose certificates people present.
-///
-/// # Errors
-/// A certificate cannot be made.
+/// Issues a control plane's certificates and kubeconfigs. `operators` is the CA of the operators' client certificates.
 pub fn control_plane(
     keys: &ClusterKeys,
     context: &Context<'_>,
@@ -62,7 +57,7 @@ pub fn control_plane(
     names.push(format!("{node}.{}", context.cluster));
     let mut addresses = own.clone();
     addresses.extend(spec.service_cidrs.iter().filter_map(|range| {
-        // Its first address is the API's own Service.
+        // The first address belongs to the `kubernetes` Service.
         range.hosts().nth(usize::from(range.addr().is_ipv6()))
     }));
     for name in &spec.api_names {
@@ -111,7 +106,7 @@ pub fn control_plane(
     Ok(all)
 }
 
-/// The files from which [`keys`] reads the cluster's keys.
+/// Returns the files that store the cluster's keys, which [`keys`] reads back.
 pub fn cluster_keys(keys: &ClusterKeys) -> Vec<ConfigFile> {
     let mut all: Vec<ConfigFile> = Vec::new();
     all.extend(pair("ca", &keys.ca));
@@ -130,13 +125,10 @@ pub fn cluster_keys(keys: &ClusterKeys) -> Vec<ConfigFile> {
     all
 }
 
-/// How Secrets are encrypted in etcd.
+/// The configuration for encrypting Secrets in etcd.
 const ENCRYPTION: &str = "/etc/kubernetes/encryption.json";
 
-/// The identity of a node, issued by a control plane.
-///
-/// # Errors
-/// A certificate cannot be made.
+/// Issues a node's certificates. This runs on a control plane.
 pub fn identity(
     keys: &ClusterKeys,
     node: &NodeName,
@@ -154,7 +146,7 @@ pub fn identity(
     })
 }
 
-/// The files of every node.
+/// Returns the credential files that every node needs.
 pub fn node(identity: &NodeIdentity, node: &NodeName) -> Vec<ConfigFile> {
     let both = |pair: &Pair| format!("{}{}", pair.certificate, pair.key);
     let server = format!("https://127.0.0.1:{LOCAL_API_PORT}");
@@ -173,7 +165,7 @@ pub fn node(identity: &NodeIdentity, node: &NodeName) -> Vec<ConfigFile> {
     all
 }
 
-/// By what kube-proxy finds the API and proves who it is.
+/// Returns kube-proxy's kubeconfig.
 pub fn proxy_config() -> ConfigFile {
     let server = format!("https://127.0.0.1:{LOCAL_API_PORT}");
     let [certificate, key] = ["crt", "key"].map(|kind| pki(&format!("kube-proxy.{kind}")));
@@ -183,7 +175,7 @@ pub fn proxy_config() -> ConfigFile {
     )
 }
 
-/// The administrator's identity out of a kubeconfig that has it within, as kubeadm writes it.
+/// Extracts the administrator's certificate and key from a kubeconfig that embeds them, as kubeadm's does.
 pub fn admin_of(config: &Value) -> Vec<ConfigFile> {
     use base64::{Engine as _, engine::general_purpose::STANDARD};
     let user = &config["users"][0]["user"];
@@ -195,20 +187,18 @@ pub fn admin_of(config: &Value) -> Vec<ConfigFile> {
         .into()
 }
 
-/// The certificate with its key that the kubelet uses: a link, which it sets to a newer one itself.
+/// Returns the path of the symlink to the kubelet's current certificate and key. The kubelet updates it on rotation.
 pub fn current(name: &str) -> String {
     format!("{}/{name}-current.pem", paths::KUBELET_PKI)
 }
 
-/// The one that came with the ticket.
+/// Returns the path of the certificate and key that came with the join token.
 fn issued(name: &str) -> String {
     format!("{}/{name}-issued.pem", paths::KUBELET_PKI)
 }
 
-/// Puts the files in place, and makes the kubelet use its issued certificates if they are among them. Blocks.
-///
-/// # Errors
-/// The file that could not be written, and why.
+/// Writes the files and, if they include new kubelet certificates, points the kubelet's symlinks at them. Blocks on
+/// I/O.
 pub fn write(all: &[ConfigFile]) -> Result<(), (PathBuf, io::Error)> {
     for (path, text) in all {
         let path = Path::new(path);
@@ -224,10 +214,7 @@ pub fn write(all: &[ConfigFile]) -> Result<(), (PathBuf, io::Error)> {
     Ok(())
 }
 
-/// Reads the cluster's keys of a control plane. Blocks.
-///
-/// # Errors
-/// The file that could not be read, and why.
+/// Reads the cluster's keys on a control plane. Blocks on I/O.
 pub fn keys() -> Result<ClusterKeys, (PathBuf, io::Error)> {
     let read = |path: String| fs::read_to_string(&path).map_err(|e| (PathBuf::from(path), e));
     let both = |certificate: &str, key: &str| {
@@ -245,34 +232,22 @@ pub fn keys() -> Result<ClusterKeys, (PathBuf, io::Error)> {
     })
 }
 
-/// The administrator's identity on a control plane.
-///
-/// # Errors
-/// The file that could not be read, and why.
+/// Reads the administrator's identity on a control plane.
 pub fn admin() -> Result<Identity, (PathBuf, io::Error)> {
     read_identity("ca", "admin")
 }
 
-/// The identity by which a node sees Nodes and Services: kube-proxy's.
-///
-/// # Errors
-/// The file that could not be read, and why.
+/// Reads the identity with which a node watches Nodes and Services, which is kube-proxy's.
 pub fn viewer() -> Result<Identity, (PathBuf, io::Error)> {
     read_identity("ca", "kube-proxy")
 }
 
-/// The identity towards etcd on a control plane.
-///
-/// # Errors
-/// The file that could not be read, and why.
+/// Reads the etcd client identity on a control plane.
 pub fn database() -> Result<Identity, (PathBuf, io::Error)> {
     read_identity("etcd/ca", "apiserver-etcd-client")
 }
 
-/// The kubelet's identity.
-///
-/// # Errors
-/// The file that could not be read, and why.
+/// Reads the kubelet's identity.
 pub fn kubelet() -> Result<Identity, (PathBuf, io::Error)> {
     let read = |path: String| fs::read_to_string(&path).map_err(|e| (PathBuf::from(path), e));
     let own = read(current("kubelet-client"))?;
@@ -288,7 +263,7 @@ fn read_identity(ca: &str, name: &str) -> Result<Identity, (PathBuf, io::Error)>
     })
 }
 
-/// The files of kube-proxy's identity.
+/// Returns kube-proxy's certificate and key files.
 pub fn proxy(identity: &Pair) -> Vec<ConfigFile> {
     pair("kube-proxy", identity).into()
 }

@@ -1,4 +1,5 @@
-//! What goes on as long as a node is a member: its pods' network, external addresses, certificates, manifests.
+//! Background tasks that run while the node is a member: pod routes, load balancer addresses, certificates and
+//! manifests.
 
 use super::{
     APPLY_TIMEOUT, EAGER_POLL, LOOK_PATIENCE, Member, READY_PATIENCE, RENEWAL_POLL, RENEWAL_RETRY,
@@ -38,14 +39,13 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// Longest answer of kube-proxy about its health that is read, in bytes.
+/// Maximum size of kube-proxy's health response, in bytes.
 const MAX_HEALTH: u64 = 64 << 10;
-/// Time limit for telling the other nodes that this one stops.
+/// Timeout for notifying the other nodes that this one is stopping.
 const HAND_OVER_PATIENCE: Duration = Duration::from_secs(1);
 
-/// What goes on while the node is a member.
 impl Member {
-    /// Keeps the pods' network as the cluster's Nodes say.
+    /// Keeps the pod network in sync with the cluster's Nodes.
     pub(super) async fn connect_pods(&self, mut nodes: watch::Receiver<Vec<Value>>) {
         let link = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
         let mut network = network::Network::default();
@@ -53,10 +53,10 @@ impl Member {
             let planned = network::plan(&nodes.borrow_and_update(), &self.node);
             let mut wanted = match self.part.pod_network {
                 PodNetwork::Bridge => planned,
-                // The plugin's.
+                // A network plugin manages the routes.
                 PodNetwork::None => network::PodNetworkPlan::default(),
             };
-            // A machine that joined from another network is no gateway here: its pods' network is its own matter.
+            // A node on another network cannot be a next hop, so skip its routes.
             wanted.keep_on_link(&self.network().collect::<Vec<_>>());
             wanted.reach_services(&self.part);
             let done = network.apply(&wanted, &self.context(true), &link, &self.handle).await;
@@ -75,11 +75,11 @@ impl Member {
         }
     }
 
-    /// Answers for external addresses of Services, and gives them out.
+    /// Holds this node's share of the load balancer addresses. On the leader, also assigns them to Services.
     pub(super) async fn serve_outside(&self, api: Api, mut nodes: watch::Receiver<Vec<Value>>) {
         let (services, mut seen) = watch::channel(Vec::new());
         let follow = api.follow("/api/v1/services", "", |items| drop(services.send(items.all.clone())));
-        // There is a slice for every Service, and most clusters do without them here.
+        // EndpointSlices are numerous, so only watch them once a Service needs them.
         let (slices, mut pods) = watch::channel(Vec::new());
         let mut local = seen.clone();
         let follow_pods = async {
@@ -102,10 +102,10 @@ impl Member {
                     let (services, nodes) = (seen.borrow_and_update(), nodes.borrow_and_update());
                     external::plan(&services, &nodes, &pods.borrow_and_update(), &self.node, &ranges)
                 };
-                // The list may be from before a reboot, when this node did answer.
+                // The annotation may be left over from before a reboot, so also check the local state.
                 let wanted = if *able.borrow_and_update() { plan.own } else { BTreeSet::new() };
                 if let Err(e) = self.answer_for(&mut own, &wanted).await {
-                    self.handle.warn(format!("kubernetes: external addresses: {}", chain(&e)));
+                    self.handle.warn(format!("kubernetes: cannot update the load balancer addresses: {}", chain(&e)));
                 }
                 if plan.given.is_empty() {
                     continue;
@@ -121,7 +121,7 @@ impl Member {
         tokio::join!(follow, follow_pods, answer);
     }
 
-    /// Where addresses of Services may be on the cluster's network.
+    /// Returns the address ranges that Services may use on the cluster network.
     fn ranges(&self) -> external::Ranges {
         let spec = &self.handle.spec().network;
         let gateways = spec.interfaces.iter().flat_map(|i| i.routes.iter().filter_map(|r| r.via));
@@ -136,16 +136,16 @@ impl Member {
         external::Ranges { pool: self.part.load_balancer_cidrs.clone(), network, machines }
     }
 
-    /// Lets this node answer for external addresses once kube-proxy has its rules: until then another node does, though
-    /// this one's Node is ready before.
+    /// Marks this node as able to hold load balancer addresses once kube-proxy has written its rules. The Node becomes
+    /// Ready before that.
     pub(super) async fn offer_to_serve(&self) {
         self.able.send_replace(false);
         let api = self.registrar();
-        // It may say so still from before a power cut.
+        // Clear an annotation that may be left over from before a power loss.
         while self.say_whether_it_serves(&api, false).await.is_err_and(|e| !e.is_missing()) {
             sleep(EAGER_POLL).await;
         }
-        // Not for ever: the cluster file may have it say so elsewhere.
+        // Give up eventually, because the cluster file may have moved kube-proxy's health endpoint.
         let until = Instant::now() + READY_PATIENCE;
         while self.part.proxy != ProxyMode::None && Instant::now() < until {
             let proxies = proxies().await;
@@ -156,20 +156,20 @@ impl Member {
             sleep(EAGER_POLL).await;
         }
         self.able.send_replace(true);
-        // There is no Node until the kubelet has registered.
+        // The Node does not exist until the kubelet has registered.
         while self.say_whether_it_serves(&api, true).await.is_err() {
             sleep(EAGER_POLL).await;
         }
     }
 
-    /// Hands external addresses over to other nodes, before this one stops.
+    /// Hands this node's load balancer addresses over to other nodes before it stops.
     pub(super) async fn hand_over(&self) {
         let api = self.registrar();
-        // Otherwise they notice that the Node is not ready any more.
+        // If this fails, the others take over once the Node is no longer Ready.
         let _ = timeout(HAND_OVER_PATIENCE, self.say_whether_it_serves(&api, false)).await;
     }
 
-    /// A client that may change this node's own Node.
+    /// Returns a client that may modify this node's Node object.
     fn registrar(&self) -> Api {
         self.admin().unwrap_or_else(|_| {
             Api::new((Ipv4Addr::LOCALHOST, components::LOCAL_API_PORT).into(), install::kubelet)
@@ -181,12 +181,12 @@ impl Member {
         api.patch(&drain::path(&self.node), Patch::Merge, &change).await.map(drop)
     }
 
-    /// Addresses of this node on the cluster's network, with their prefixes.
+    /// Returns this node's addresses on the cluster network, with their prefix lengths.
     pub(super) fn network(&self) -> impl Iterator<Item = IpNet> {
         self.handle.spec().network.interfaces.first().into_iter().flat_map(|i| i.addresses.iter().copied())
     }
 
-    /// Has exactly the `wanted` ones of the external addresses on the first interface; `own` are those that it has.
+    /// Adds and removes load balancer addresses on the first interface so that `own` matches `desired`.
     pub(super) async fn answer_for(
         &self,
         own: &mut BTreeSet<IpAddr>,
@@ -204,7 +204,7 @@ impl Member {
         }
         for address in wanted.difference(own) {
             netlink.add_service_address(link.index, *address).await?;
-            // The last address of a network is hardly ever a host's.
+            // The last address of a network is rarely assigned to a host.
             let elsewhere = self.network().find_map(|n| match n {
                 IpNet::V4(v4) if n.contains(address) => {
                     Some(IpAddr::from((u32::from(v4.broadcast()) - 1).to_be_bytes()))
@@ -213,14 +213,14 @@ impl Member {
             });
             let (address, index, mac) = (*address, link.index, link.mac.unwrap_or(MacAddress([0; 6])));
             if let Err(e) = blocking(move || external::announce(address, elsewhere, mac, index)).await {
-                self.handle.warn(format!("kubernetes: {address} was not announced: {e}"));
+                self.handle.warn(format!("kubernetes: cannot announce {address}: {e}"));
             }
         }
         own.clone_from(wanted);
         Ok(())
     }
 
-    /// Keeps the list of control planes as the Service of the API has it.
+    /// Keeps the list of control planes in sync with the endpoints of the `kubernetes` Service.
     pub(super) async fn follow_control_planes(&self, api: Api) {
         let list = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
         let selector = "labelSelector=kubernetes.io/service-name%3Dkubernetes";
@@ -244,7 +244,7 @@ impl Member {
         tokio::join!(follow, keep);
     }
 
-    /// Labels this control plane's Node, which the kubelet may not do.
+    /// Sets the labels on this control plane's Node that the kubelet may not set itself.
     pub(super) async fn label(&self) {
         let mut labels = json!({ "node-role.kubernetes.io/control-plane": "" });
         for (key, value) in self.part.labels.iter().filter(|(key, _)| components::is_restricted(key)) {
@@ -261,7 +261,7 @@ impl Member {
         }
     }
 
-    /// Applies what every cluster has, then the user's manifests.
+    /// Applies the built-in manifests and then the user's, retrying until it succeeds.
     pub(super) async fn set_up(&self) {
         loop {
             match self.apply_manifests().await {
@@ -278,7 +278,7 @@ impl Member {
             manifests::apply(&api, &resource).await?;
         }
         for (name, text) in &self.part.manifests {
-            // Not `manifests`, from which a kubelet of kubeadm's makes pods.
+            // Avoid the `manifests` directory, from which a kubeadm kubelet creates static pods.
             let path = format!("{}/applied/{name}", paths::ETC);
             self.write(vec![(path.clone(), text.clone())]).await?;
             let apply = Program::new("kubectl")
@@ -290,7 +290,7 @@ impl Member {
         Ok(())
     }
 
-    /// Approves what nodes may ask for: certificates to serve with, and new ones for kube-proxy.
+    /// Approves the nodes' requests for kubelet serving certificates and kube-proxy certificates.
     pub(super) async fn sign(&self, api: Api) {
         let (requests, mut seen) = watch::channel(Vec::new());
         let follow = api.follow(signing::REQUESTS, "", |items| drop(requests.send(items.all.clone())));
@@ -305,8 +305,8 @@ impl Member {
         tokio::join!(follow, decide);
     }
 
-    /// Renews this node's certificates when half of their time is over; kubelets do so themselves. The components read them
-    /// again.
+    /// Renews this node's certificates after half of their lifetime. The components reload them, and the kubelet
+    /// rotates its own.
     pub(super) async fn renew(&self) {
         loop {
             let due = blocking(|| match install::viewer() {
@@ -323,7 +323,7 @@ impl Member {
             };
             match renewed {
                 Ok(()) => self.handle.note(EventKind::Engine, "kubernetes: certificates renewed"),
-                // The API may not answer yet: the node may have been off when its certificate expired.
+                // The API server may not be up yet, if the certificate expired while the node was off.
                 Err(e) => {
                     self.handle.warn(format!("kubernetes: {}", chain(&e)));
                     sleep(RENEWAL_RETRY).await;
@@ -350,7 +350,7 @@ impl Member {
             format!("{}/{}", signing::REQUESTS, asked["metadata"]["name"].as_str().unwrap_or_default());
         let until = Instant::now() + READY_PATIENCE;
         loop {
-            let seen = api.get(&path).await.map_err(failed("ask for a requested certificate"))?;
+            let seen = api.get(&path).await.map_err(failed("read the certificate signing request"))?;
             if let Some(certificate) = seen["status"]["certificate"].as_str() {
                 use base64::{Engine as _, engine::general_purpose::STANDARD};
                 let pem = STANDARD.decode(certificate).unwrap_or_default();
@@ -358,7 +358,7 @@ impl Member {
                 return self.write(install::proxy(&pair)).await;
             }
             if Instant::now() > until {
-                let what = "nobody signed the request for a certificate";
+                let what = "the certificate signing request to be signed";
                 return Err(KubernetesError::Late { what, patience: READY_PATIENCE, why: None });
             }
             sleep(RETRY_PAUSE).await;
@@ -366,7 +366,8 @@ impl Member {
     }
 }
 
-/// How kube-proxy is, by address family: `IPv4`, `IPv6`. It has an entry once it has written rules for that family.
+/// Returns kube-proxy's health by address family. It has an `IPv4` or `IPv6` entry once it has written that family's
+/// rules.
 async fn proxies() -> Value {
     let ask = async {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, components::PROXY_HEALTH_PORT)).await?;
@@ -397,7 +398,7 @@ pub(super) async fn decide(api: &Api, requests: Vec<Value>) -> Result<(), api::A
         let verdict = signing::judge(&request, &nodes);
         if let Some(decided) = signing::decided(request, &verdict) {
             match api.put(&path, &decided).await {
-                // Another control plane was faster.
+                // Another control plane has already handled the request.
                 Err(e) if matches!(e.code(), Some(404 | 409)) => {}
                 done => drop(done?),
             }
@@ -406,7 +407,7 @@ pub(super) async fn decide(api: &Api, requests: Vec<Value>) -> Result<(), api::A
     Ok(())
 }
 
-/// The control planes' addresses, as the API servers list themselves.
+/// Returns the API server addresses in the EndpointSlices of the `kubernetes` Service.
 pub(super) fn control_planes(slices: &Items) -> Vec<SocketAddr> {
     let mut all: Vec<SocketAddr> = Vec::new();
     for slice in &slices.all {

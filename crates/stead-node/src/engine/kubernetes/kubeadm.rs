@@ -1,8 +1,8 @@
-//! kubeadm on a node: its documents and images, and its run.
+//! Generates kubeadm's configuration, tags images for it and runs it.
 //!
-//! kubeadm writes the manifests of the control plane's pods and what the kubelet needs; the node starts the kubelet as soon
-//! as that is there. The pods run the node's own programs, mounted into a small image that has the names which kubeadm asks
-//! for: nothing is downloaded, unpacked or kept twice in memory.
+//! kubeadm writes the static pod manifests and the kubelet's configuration, and the node starts the kubelet as soon as
+//! they exist. The pods run the node's own binaries, mounted into a small image that is tagged with the names kubeadm
+//! expects. Nothing is downloaded, unpacked or held in memory twice.
 
 use super::{
     EAGER_POLL, IMPORT_TIMEOUT, Member,
@@ -29,25 +29,24 @@ use stead_model::{
 use stead_os::Program;
 use tokio::time::sleep;
 
-/// kubeadm itself waits four minutes for the control plane, and as long for the kubelet.
+/// kubeadm itself waits up to four minutes each for the control plane and the kubelet.
 const KUBEADM_PATIENCE: Duration = Duration::from_secs(600);
-/// Lines of kubeadm's output that an error shows.
+/// Number of lines of kubeadm's output to include in an error.
 const SHOWN_LINES: usize = 3;
-/// Version of kubeadm's documents.
 pub const DOCUMENTS: &str = "kubeadm.k8s.io/v1beta4";
-/// Registry of the images that every node has.
+/// The image repository of the images bundled with every node.
 pub const REPOSITORY: &str = "localhost";
-/// The image that programs are mounted into.
+/// The image into which the binaries are mounted.
 const CARRIER: &str = "localhost/toolbox:1";
-/// The image of kubeadm's test pods, which hold nothing but themselves.
+/// The sandbox image.
 const PAUSE: &str = "localhost/pause:1";
-/// The parts of a control plane that run in pods: their key in kubeadm's document, and their program.
+/// The control plane components that run as static pods: their key in `ClusterConfiguration`, and their binary.
 const PARTS: [(&str, &str); 3] = [
     ("apiServer", components::API),
     ("controllerManager", components::CONTROLLERS),
     ("scheduler", components::SCHEDULER),
 ];
-/// Arguments of those parts that kubeadm sets by itself, and as the node would.
+/// Arguments that kubeadm already sets to equivalent values, so they are left out of `extraArgs`.
 const KUBEADMS: [&str; 38] = [
     "advertise-address",
     "allocate-node-cidrs",
@@ -89,7 +88,7 @@ const KUBEADMS: [&str; 38] = [
     "use-service-account-credentials",
 ];
 
-/// Mounts a program of the node where its pod looks for it.
+/// Returns the volume that mounts one of the node's binaries into its pod.
 pub fn program(name: &str) -> Value {
     json!({
         "name": "program", "hostPath": format!("/usr/bin/{name}"), "mountPath": format!("/usr/local/bin/{name}"),
@@ -97,7 +96,7 @@ pub fn program(name: &str) -> Value {
     })
 }
 
-/// Makes the control plane of a `ClusterConfiguration` run the node's own programs.
+/// Modifies a `ClusterConfiguration` so that the control plane runs the node's own binaries.
 pub fn bring_programs(cluster: &mut Value) {
     cluster["imageRepository"] = REPOSITORY.into();
     for (key, name) in PARTS {
@@ -108,12 +107,12 @@ pub fn bring_programs(cluster: &mut Value) {
     }
 }
 
-/// Documents as kubeadm reads them: JSON is YAML.
+/// Serializes documents as a YAML stream. JSON is valid YAML.
 pub fn written(documents: &[Value]) -> String {
     documents.iter().map(|d| format!("{d:#}\n")).collect::<Vec<_>>().join("---\n")
 }
 
-/// A service's arguments that pass, in kubeadm's form.
+/// Converts a service's arguments that match the filter to kubeadm's `extraArgs` format.
 fn arguments(service: &Service, passes: impl Fn(&str) -> bool) -> Value {
     let pairs = service.command.iter().filter_map(|a| a.strip_prefix("--")?.split_once('='));
     pairs
@@ -123,7 +122,8 @@ fn arguments(service: &Service, passes: impl Fn(&str) -> bool) -> Value {
 }
 
 impl Context<'_> {
-    /// The documents from which kubeadm forms a cluster, and makes this control plane's pods. `version`: kubeadm's own.
+    /// Returns the configuration for `kubeadm init`, which also defines this control plane's static pods. `version` is
+    /// kubeadm's version.
     pub fn kubeadm_init(&self, version: &str) -> ConfigFile {
         let spec = self.spec;
         let ranges = |all: &[ipnet::IpNet]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
@@ -146,7 +146,7 @@ impl Context<'_> {
             "networking": {
                 "podSubnet": ranges(&spec.pod_cidrs), "serviceSubnet": ranges(&spec.service_cidrs), "dnsDomain": DOMAIN,
             },
-            // Each control plane asks its own member.
+            // Each API server uses the etcd member on its own node.
             "etcd": { "external": {
                 "endpoints": [format!("https://127.0.0.1:{}", ETCD_PORTS.0)], "caFile": format!("{pki}/etcd/ca.crt"),
                 "certFile": format!("{pki}/apiserver-etcd-client.crt"), "keyFile": format!("{pki}/apiserver-etcd-client.key"),
@@ -154,7 +154,7 @@ impl Context<'_> {
             "apiServer": part(&self.api(), Component::Apiserver),
             "controllerManager": part(&self.controllers(), Component::ControllerManager),
             "scheduler": part(&self.scheduler(), Component::Scheduler),
-            // Both come from the node, as without kubeadm.
+            // The node provides both, just as it does without kubeadm.
             "dns": { "disabled": true }, "proxy": { "disabled": true },
         });
         all["apiServer"]["certSANs"] = ["127.0.0.1", "::1", "localhost"]
@@ -169,18 +169,18 @@ impl Context<'_> {
         let mut kubelet: Value = serde_json::from_str(&self.kubelet_file().1).unwrap_or_default();
         kubelet["staticPodPath"] = paths::STATIC_PODS.into();
         if let Some(kubelet) = kubelet.as_object_mut() {
-            // It is for all nodes, and taints are a node's own.
+            // This configuration is shared by all nodes, but taints are per node.
             kubelet.remove("registerWithTaints");
         }
         (paths::KUBEADM_INIT.into(), written(&[own, all, kubelet]))
     }
 
-    /// The document with which this node joins.
+    /// Returns the configuration for `kubeadm join`.
     pub fn kubeadm_join(&self) -> ConfigFile {
         let mut own = json!({
             "apiVersion": DOCUMENTS, "kind": "JoinConfiguration",
             "nodeRegistration": self.registration(),
-            // Its certificates came with the join ticket.
+            // The node's certificates came with the join token.
             "discovery": { "file": { "kubeConfigPath": format!("{}/kubelet.conf", paths::ETC) } },
             "skipPhases": ["preflight"],
         });
@@ -200,7 +200,7 @@ impl Context<'_> {
         })
     }
 
-    /// The kubelet that kubeadm has set up, with the arguments that it wrote down.
+    /// Returns the kubelet service with the flags that kubeadm wrote.
     pub fn kubelet_of_kubeadm(&self, flags: &str) -> Service {
         let mut service = self.kubelet();
         let etc = paths::ETC;
@@ -216,10 +216,11 @@ impl Context<'_> {
     }
 }
 
-/// Where the API server writes who changed what.
+/// Directory of the API server's audit log.
 const AUDIT: &str = "/var/log/kubernetes";
 
-/// kubeadm wants certificates within the kubeconfigs of a control plane. `server`: the API in the administrator's.
+/// Embeds the certificates in a control plane's kubeconfigs, as kubeadm requires. `server` becomes the API address in
+/// `admin.conf`.
 pub fn embed(files: &mut Vec<ConfigFile>, server: &str) {
     use base64::{Engine as _, engine::general_purpose::STANDARD};
     let all = files.clone();
@@ -256,8 +257,8 @@ pub fn embed(files: &mut Vec<ConfigFile>, server: &str) {
     }
 }
 
-/// The API in the administrator's kubeconfig: that of any control plane which answers. kubeadm tells other machines the first
-/// one's when it forms the cluster, so there it is an address that they reach.
+/// Returns the API address for `admin.conf`, normally the local load balancer. kubeadm publishes the first control
+/// plane's value to joining machines, so that one must be reachable from them.
 pub fn administrators_api(context: &Context<'_>, alone: bool) -> String {
     match alone {
         false => format!("https://127.0.0.1:{LOCAL_API_PORT}"),
@@ -265,7 +266,7 @@ pub fn administrators_api(context: &Context<'_>, alone: bool) -> String {
     }
 }
 
-/// What kubeadm said last, errors first.
+/// Returns the last error lines of kubeadm's output, or its last lines if it has no errors.
 fn last_words(log: &str) -> String {
     let lines: Vec<&str> = log.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
     let errors: Vec<&str> =
@@ -274,20 +275,19 @@ fn last_words(log: &str) -> String {
     shown[shown.len().saturating_sub(SHOWN_LINES)..].join("; ")
 }
 
-/// kubeadm as the node runs it.
 impl Member {
-    /// The version of kubeadm, and of everything else here.
+    /// Returns the version of kubeadm, which matches that of the other Kubernetes binaries.
     pub(super) async fn version(&self) -> Result<String, KubernetesError> {
         let program = Program::new("kubeadm").args(["version", "--output=short"]);
         let said = output(&program, IMPORT_TIMEOUT, self.handle.reaper()).await;
         let said =
-            said.map_err(|source| KubernetesError::Program { action: "ask for kubeadm's version", source })?;
+            said.map_err(|source| KubernetesError::Program { action: "get the kubeadm version", source })?;
         Ok(said.trim().to_owned())
     }
 
-    /// Gives the images of this node the names that kubeadm asks for.
+    /// Tags the bundled images with the names that kubeadm expects.
     pub(super) async fn name_images(&self, version: &str) -> Result<(), KubernetesError> {
-        let failed = |source| KubernetesError::Program { action: "name images for kubeadm", source };
+        let failed = |source| KubernetesError::Program { action: "tag images for kubeadm", source };
         let asked = json!({
             "apiVersion": DOCUMENTS, "kind": "ClusterConfiguration", "kubernetesVersion": version, "imageRepository": REPOSITORY,
         });
@@ -307,7 +307,8 @@ impl Member {
         Ok(())
     }
 
-    /// Runs kubeadm to its end. `sets_up`: it sets the kubelet up and waits for it, so the node starts it meanwhile.
+    /// Runs kubeadm to completion. Set `sets_up` if kubeadm configures the kubelet and waits for it, so that the node
+    /// starts it in time.
     pub(super) async fn kubeadm(&self, arguments: &[&str], sets_up: bool) -> Result<(), KubernetesError> {
         let program = Program::new("kubeadm").args(arguments);
         let failed = |source| KubernetesError::File { path: paths::KUBEADM_LOG.into(), source };
@@ -341,14 +342,14 @@ impl Member {
         })
     }
 
-    /// Starts the kubelet, if kubeadm has written everything for it.
+    /// Starts the kubelet if kubeadm has written its configuration. Returns whether it did.
     pub(super) async fn start_written_kubelet(&self) -> bool {
         let flags = blocking(|| match Path::new(paths::KUBELET_CONFIG).exists() {
             true => fs::read_to_string(paths::KUBELET_FLAGS),
             false => Err(io::ErrorKind::NotFound.into()),
         });
         let Ok(flags) = flags.await else { return false };
-        // Written in one piece, but not at once.
+        // The file is not written atomically.
         if !flags.ends_with('\n') {
             return false;
         }
@@ -356,18 +357,18 @@ impl Member {
         true
     }
 
-    /// Removes pods of this node, so that nothing of a membership goes on that is given up.
+    /// Removes all pods on this node, so that none outlives a discarded membership.
     pub(super) async fn remove_pods(&self) {
         self.containers(&["pods", "--quiet"], &["rmp", "--force"]).await;
     }
 
-    /// Starts the parts again that read their certificates only once.
+    /// Restarts the controller manager and the scheduler, which only read their embedded certificates at startup.
     pub(super) async fn restart_readers(&self) {
         let names = format!("--name=^({}|{})$", components::CONTROLLERS, components::SCHEDULER);
         self.containers(&["ps", "--quiet", &names], &["stop"]).await;
     }
 
-    /// Does something with all containers or pods that a list has. What is gone meanwhile is no matter.
+    /// Runs a crictl command on every container or pod that the `list` command prints.
     async fn containers(&self, list: &[&str], act: &[&str]) {
         let tool = |arguments: &[&str]| {
             let endpoint = format!("unix://{}", paths::RUNTIME);
@@ -383,10 +384,7 @@ impl Member {
     }
 }
 
-/// Removes what kubeadm wrote for the kubelet. Blocks.
-///
-/// # Errors
-/// The file that stays, and why.
+/// Deletes the kubelet configuration that kubeadm wrote. Blocks on I/O.
 pub fn forget() -> Result<(), (PathBuf, io::Error)> {
     for path in [paths::KUBELET_CONFIG, paths::KUBELET_FLAGS] {
         match fs::remove_file(path) {

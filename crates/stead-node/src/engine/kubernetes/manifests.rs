@@ -1,5 +1,5 @@
-//! What every cluster has from the beginning: the rules by which nodes renew their certificates, and the manifests that the
-//! image brings.
+//! Builds and applies a new cluster's initial resources: RBAC for certificate renewal, and the manifests bundled in the
+//! image.
 
 use super::{
     api::{Api, ApiError, Patch},
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::{fs, io, path::PathBuf};
 use stead_model::kubernetes::DOMAIN;
 
-/// Kinds that manifests of images may have: the name of their collection, and whether they are in a namespace.
+/// The kinds allowed in an image's manifests, each with its resource name and whether it is namespaced.
 const KINDS: [(&str, &str, bool); 17] = [
     ("ClusterRole", "clusterroles", false),
     ("ClusterRoleBinding", "clusterrolebindings", false),
@@ -34,25 +34,23 @@ const KINDS: [(&str, &str, bool); 17] = [
 /// A manifest cannot be applied.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
-    /// It cannot be read.
     #[error("cannot read {0}")]
     Read(PathBuf, #[source] io::Error),
-    /// It is not what images may bring.
+    /// The manifest is malformed or has an unsupported kind.
     #[error("{0}: {1}")]
     Content(PathBuf, String),
-    /// The API refused it.
     #[error("cannot apply {0}")]
     Apply(String, #[source] ApiError),
 }
 
 impl ManifestError {
-    /// Whether the API did not answer.
+    /// Returns whether the API server did not respond.
     pub fn had_no_answer(&self) -> bool {
         matches!(self, Self::Apply(_, ApiError::NoAnswer { .. }))
     }
 }
 
-/// Path of a resource; `None` when its kind is none of [`KINDS`] or it has no name.
+/// Returns a resource's API path, or `None` if it has no name or its kind is not in [`KINDS`].
 fn path(resource: &Value) -> Option<String> {
     let (version, kind) = (resource["apiVersion"].as_str()?, resource["kind"].as_str()?);
     let (_, collection, in_namespace) = KINDS.iter().find(|(known, ..)| *known == kind)?;
@@ -65,7 +63,7 @@ fn path(resource: &Value) -> Option<String> {
     Some(format!("{root}{space}/{collection}/{name}"))
 }
 
-/// A kubelet may renew its own client certificate.
+/// Returns the binding that lets a kubelet renew its client certificate.
 fn renewal() -> Value {
     json!({
         "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding",
@@ -78,7 +76,7 @@ fn renewal() -> Value {
     })
 }
 
-/// Tells development tools of the cluster's own registry (KEP-1755).
+/// Returns the ConfigMap that advertises the built-in registry to development tools (KEP-1755).
 fn hosting(port: u16) -> Value {
     json!({
         "apiVersion": "v1", "kind": "ConfigMap",
@@ -87,7 +85,7 @@ fn hosting(port: u16) -> Value {
     })
 }
 
-/// Makes a user who presents a certificate of the operators' authority an administrator.
+/// Returns the binding that makes `user` a cluster administrator.
 pub fn administrator(user: &str) -> Value {
     json!({
         "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding",
@@ -97,16 +95,13 @@ pub fn administrator(user: &str) -> Value {
     })
 }
 
-/// Applies one resource.
-///
-/// # Errors
-/// [`ManifestError::Apply`].
+/// Applies one resource with server-side apply.
 pub async fn apply(api: &Api, resource: &Value) -> Result<(), ManifestError> {
     let path = path(resource).unwrap_or_default();
     api.patch(&path, Patch::Apply, resource).await.map(drop).map_err(|e| ManifestError::Apply(path, e))
 }
 
-/// The values that manifests of an image may name, as `@NAME@`.
+/// Returns the values of the `@NAME@` placeholders in an image's manifests.
 fn values(context: &Context<'_>) -> [(&'static str, String); 4] {
     let dns = context.dns();
     let families: Vec<&str> =
@@ -119,10 +114,7 @@ fn values(context: &Context<'_>) -> [(&'static str, String); 4] {
     ]
 }
 
-/// Reads the image's manifests, in the order of their names. Blocks.
-///
-/// # Errors
-/// [`ManifestError::Read`], [`ManifestError::Content`].
+/// Returns the built-in resources followed by the image's manifests, sorted by file name. Blocks on I/O.
 pub fn read(context: &Context<'_>) -> Result<Vec<Value>, ManifestError> {
     let folder = PathBuf::from(paths::MANIFESTS);
     let mut files = match fs::read_dir(&folder) {
@@ -145,7 +137,7 @@ pub fn read(context: &Context<'_>) -> Result<Vec<Value>, ManifestError> {
             _ => vec![document],
         };
         if let Some(unknown) = resources.iter().find(|r| path(r).is_none()) {
-            let why = format!("{} cannot be brought by an image", unknown["kind"]);
+            let why = format!("kind {} is not supported in an image's manifests", unknown["kind"]);
             return Err(ManifestError::Content(file, why));
         }
         all.extend(resources);

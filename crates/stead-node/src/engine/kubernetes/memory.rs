@@ -1,4 +1,5 @@
-//! What a node remembers of its membership, in a file beside the state of Kubernetes, so that both live and die together.
+//! Records the node's cluster membership in a file in the Kubernetes state directory, so that it persists exactly as
+//! long as that state.
 
 use crate::files;
 use serde::{Deserialize, Serialize};
@@ -9,39 +10,36 @@ use std::{
 };
 use stead_model::format::{self, Format, Stored};
 
-/// Name of the file in the engine's directory.
 const FILE: &str = "stead.json";
 
-/// How far the membership is.
+/// Progress of the node's membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// Nothing has begun.
+    /// Bootstrap has not started.
     #[default]
     Fresh,
-    /// A new cluster or a join was begun, and nobody has used it yet.
+    /// Forming or joining has started but not finished. The node holds no user data.
     Forming,
-    /// A member.
     Member,
-    /// What was made from a backup takes the place of what there is.
+    /// A restore from backup is replacing the database and keys.
     Restoring,
 }
 
-/// The content of the file.
+/// The stored membership record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Default)]
 pub struct Memory {
-    /// How far.
     pub phase: Phase,
-    /// The part that it has as a member.
+    /// Whether the node joined as a control plane.
     #[serde(default)]
     pub control_plane: bool,
-    /// Where the API answered last.
+    /// The last known API server addresses.
     #[serde(default)]
     pub control_planes: Vec<SocketAddr>,
-    /// Whether it is the only control plane.
+    /// Whether this is the only control plane.
     #[serde(default)]
     pub alone: bool,
-    /// Whether its database is being replaced by a copy of the others'.
+    /// Whether this node's etcd data is being replaced with a copy from the other members.
     #[serde(default)]
     pub replacing: bool,
 }
@@ -50,20 +48,16 @@ impl Stored for Memory {
     const FORMAT: Format = Format::new("Kubernetes membership record");
 }
 
-/// The file.
 #[derive(Debug, Clone)]
 pub struct MemoryFile(PathBuf);
 
 impl MemoryFile {
-    /// The file in this directory.
     pub fn new(directory: &Path) -> Self {
         Self(directory.join(FILE))
     }
 
-    /// What it says; [`Phase::Fresh`] when there is none.
-    ///
-    /// # Errors
-    /// It cannot be read or is damaged: then nobody knows whether the state beside it is in use.
+    /// Reads the record, which is [`Phase::Fresh`] if the file does not exist. A damaged file is an error, because the
+    /// state next to it may be in use.
     pub fn read(&self) -> io::Result<Memory> {
         match fs::read(&self.0) {
             Ok(text) => Ok(format::decode(text)?),
@@ -72,10 +66,7 @@ impl MemoryFile {
         }
     }
 
-    /// Replaces it; it is on disk when this returns.
-    ///
-    /// # Errors
-    /// Those of writing.
+    /// Replaces the file atomically and syncs it to disk.
     pub fn write(&self, memory: &Memory) -> io::Result<()> {
         files::replace(&self.0, &serde_json::to_vec_pretty(&format::encode(memory)?)?)
     }

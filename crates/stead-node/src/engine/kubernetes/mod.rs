@@ -1,14 +1,14 @@
-//! Kubernetes, run directly: each component is a service of the node, and the node makes its certificates.
+//! The Kubernetes engine. Each component runs as a service of the node, and the node issues the certificates.
 //!
 //! ```text
-//! first control plane:  keys -> etcd -> API -> controllers, scheduler -> kubelet      others: ticket -> kubelet
-//!            API answers        own Node is ready
+//! first control plane:  keys -> etcd -> API -> controllers, scheduler -> kubelet      others: token -> kubelet
+//!            API ready          own Node is Ready
 //! Forming ---------------> Serving -------------> Online <--> Offline, Evacuated (cordoned)
-//! Waiting (for a ticket) -> Forming --------------^
+//! Waiting (for a token) --> Forming --------------^
 //! ```
-//! This module owns the order of things. Values are made elsewhere: arguments and configuration in [`components`],
-//! certificates in [`pki`] and [`install`], the pods' network in [`network`]. A node whose membership was cut short while it
-//! was formed begins anew; one that was a member comes back as what it was.
+//! [`bootstrap`] sequences these steps, and [`controllers`] runs the background tasks of a member. [`components`]
+//! defines arguments and configuration, and [`pki`] and [`credentials`] the certificates. A node that was interrupted
+//! while forming or joining starts over; an established member resumes its role.
 
 mod access;
 mod api;
@@ -66,36 +66,36 @@ use tokio::{
     task::AbortHandle,
 };
 
-/// Interval at which a node that is being formed looks whether it is ready.
+/// Poll interval while the node is forming or joining.
 const EAGER_POLL: Duration = Duration::from_millis(50);
-/// Interval at which a member looks at itself.
+/// Poll interval for a member's status.
 const WATCH_POLL: Duration = Duration::from_secs(2);
-/// Time limit for one look.
+/// Timeout for one status check.
 const LOOK_PATIENCE: Duration = Duration::from_secs(3);
-/// How long the API of a new control plane may take: seconds on two idle processors, minutes under emulation.
+/// Timeout for a new API server to become ready. It takes seconds on two idle CPUs and minutes under emulation.
 const API_PATIENCE: Duration = Duration::from_secs(300);
-/// How long a new node may take to be ready.
+/// Timeout for a new node to become ready.
 const READY_PATIENCE: Duration = Duration::from_secs(120);
-/// How long pods may take to leave a node that is removed.
+/// Timeout for draining a node.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(120);
-/// Pause between two attempts to form a cluster.
+/// Delay before a failed operation is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// Time for components to stop when a join failed.
+/// Grace period for stopping components, for example after a failed join.
 const STOP_PATIENCE: Duration = Duration::from_secs(3);
-/// Importing an image takes a second at most on an idle machine.
+/// Timeout for importing an image, which takes at most a second on an idle machine.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
-/// kubectl reads manifests of the user's.
+/// Timeout for `kubectl apply` of one user manifest.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Interval at which certificates are looked at.
+/// Interval between checks for certificates that are due for renewal.
 const RENEWAL_POLL: Duration = Duration::from_secs(3600);
-/// Pause after a renewal that failed.
+/// Delay after a failed renewal.
 const RENEWAL_RETRY: Duration = Duration::from_secs(30);
 
-/// The Kubernetes of a node.
+/// The node's Kubernetes engine.
 #[derive(Debug)]
 pub struct Kubernetes(Arc<Member>);
 
-/// A node as a member of its cluster, or on the way there. A clone is the same member: it shares all that changes.
+/// A node that is, or is becoming, a cluster member. Clones share all mutable state.
 #[derive(Debug, Clone)]
 struct Member {
     role: EngineRole,
@@ -105,24 +105,24 @@ struct Member {
     directory: PathBuf,
     memory: MemoryFile,
     may_protect: bool,
-    /// The API on this control plane, for everything; the API wherever it answers, to see Nodes and Services; this control
-    /// plane's member of the database.
+    /// Clients of the local API server as administrator, of any API server for reading Nodes and Services, and of the
+    /// local etcd member.
     administrator: Api,
     viewer: Api,
     database: Api,
     state: Arc<Mutex<EngineStatus>>,
     /// Held while this node's own membership changes.
     forming: Arc<AsyncMutex<()>>,
-    /// Held while the members of the database, or a node's pods, change.
+    /// Held while etcd membership changes or a node is drained.
     changing: Arc<AsyncMutex<()>>,
     services: OnceLock<Supervisor>,
-    /// Where the API answers, this node's own first.
+    /// The known API servers, the local one first.
     control_planes: watch::Sender<Vec<SocketAddr>>,
-    /// Whether the image's container images are there.
+    /// Whether the bundled container images have been imported.
     imported: watch::Sender<bool>,
-    /// Whether connections to Services get anywhere through this node.
+    /// Whether this node can forward Service traffic.
     able: watch::Sender<bool>,
-    /// What goes on as long as the node is a member.
+    /// Background tasks that run while the node is a member.
     tasks: Arc<Mutex<Vec<AbortHandle>>>,
 }
 
@@ -135,7 +135,7 @@ fn now() -> time::OffsetDateTime {
 }
 
 impl Kubernetes {
-    /// The Kubernetes of this node; `None` when its spec does not say what part it has.
+    /// Creates the engine. Returns `None` if the spec has no Kubernetes section.
     pub fn new(spec: EngineSpec, node: NodeName, handle: Handle) -> Option<Self> {
         let facts = &EngineFacts::KUBERNETES;
         let directory = PathBuf::from(facts.directory);
@@ -176,7 +176,7 @@ impl Member {
         Context { node: &self.node, cluster, spec: &self.part, alone, may_protect: self.may_protect }
     }
 
-    /// What signs the certificates of the cluster's operators.
+    /// Returns the CA that signs the operators' certificates.
     fn operators(&self) -> Option<&str> {
         self.handle.spec().agent.as_ref().map(|a| a.ca_pem.as_str())
     }
@@ -198,7 +198,7 @@ impl Member {
         }
     }
 
-    /// Goes on until the node is no member any more.
+    /// Spawns a background task that is aborted when the components are stopped.
     fn keep(&self, task: impl Future<Output = ()> + Send + 'static) {
         let handle = tokio::spawn(task).abort_handle();
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(handle);
@@ -216,12 +216,11 @@ impl Member {
         read.map_err(|source| KubernetesError::File { path: self.directory.clone(), source })
     }
 
-    /// Writes files of the configuration.
     async fn write(&self, files: Vec<components::ConfigFile>) -> Result<(), KubernetesError> {
         Ok(blocking(move || install::write(&files)).await?)
     }
 
-    /// A client of the API on this control plane that may do everything.
+    /// Returns an administrator client for the local API server. Fails on a worker.
     fn admin(&self) -> Result<Api, KubernetesError> {
         match self.part.control_plane {
             true => Ok(self.administrator.clone()),
@@ -230,7 +229,7 @@ impl Member {
     }
 }
 
-/// A client of the database's member on a control plane.
+/// Returns a client for the etcd member on a control plane.
 fn database(control_plane: SocketAddr) -> Api {
     Api::new(SocketAddr::new(control_plane.ip(), components::ETCD_PORTS.0), install::database)
 }
@@ -261,7 +260,7 @@ impl Engine for Kubernetes {
         Box::pin(async {
             let restored = async {
                 let api = self.0.admin()?;
-                drain::schedule(&api, &request.member, true).await.map_err(failed("let pods onto a node"))
+                drain::schedule(&api, &request.member, true).await.map_err(failed("uncordon the node"))
             };
             restored.await.map_err(EngineError::new)
         })

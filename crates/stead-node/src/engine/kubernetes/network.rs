@@ -1,7 +1,7 @@
-//! The pods' network: which part of it is this node's, the routes to the other nodes' parts, and the rule by which packets
-//! that leave the cluster carry the node's address.
+//! Configures the pod network on a node: its CNI file, routes to other nodes' pod CIDRs, and masquerading of egress
+//! traffic.
 //!
-//! [`plan`] makes all of it from the cluster's Nodes; [`Network`] brings the node there, and does only what has changed.
+//! [`plan`] computes the desired state from the cluster's Nodes, and [`PodNetworkState`] applies the differences.
 
 use super::{
     components::{self, ConfigFile, Context},
@@ -25,46 +25,43 @@ use stead_model::{
 };
 use stead_os::{CommandError, Program};
 
-/// The firewall's rules, as a file for nft.
+/// Path of the generated nftables ruleset.
 const RULES: &str = "/run/stead/pods.nft";
-/// nft takes milliseconds.
+/// Generous; nft normally takes milliseconds.
 const NFT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The pods' network cannot be brought to its state.
+/// The pod network could not be configured.
 #[derive(Debug, thiserror::Error)]
 pub enum PodNetworkError {
-    /// A route or an interface.
-    #[error("pods' routes")]
+    #[error("cannot update the pod routes")]
     Netlink(#[from] NetworkError),
-    /// A file.
     #[error("cannot write {0}")]
     File(String, #[source] io::Error),
-    /// The firewall.
-    #[error("pods' firewall rules")]
+    #[error("cannot update the pod firewall rules")]
     Rules(#[from] CommandError),
 }
 
-/// What a node's part in the pods' network is to be.
+/// The desired pod network state of one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PodNetworkPlan {
-    /// Ranges of this node's pods, one of each family; empty until a control plane has given it some.
+    /// This node's pod CIDRs, one per family. Empty until the controller manager allocates them.
     pub own: Vec<IpNet>,
-    /// Routes to the other nodes' pods, with their gateways; and to Services, without.
+    /// Routes to other nodes' pod CIDRs, with a gateway, and to the service CIDRs, without one.
     pub routes: BTreeSet<(IpNet, Option<IpAddr>)>,
-    /// Addresses of all nodes: their way back to pods is known to them.
+    /// The addresses of all nodes. Traffic to them is not masqueraded, because they have routes to the pods.
     pub nodes: BTreeSet<IpAddr>,
 }
 
 impl PodNetworkPlan {
-    /// Leaves out routes by nodes on none of these networks; all stay when there are none, since an interface with DHCP has
-    /// none in its spec.
+    /// Drops routes whose gateway is outside `networks`. An empty list keeps all routes, because a DHCP interface has
+    /// no addresses in its spec.
     pub fn keep_on_link(&mut self, networks: &[IpNet]) {
         let is_on_link = |via: IpAddr| networks.is_empty() || networks.iter().any(|n| n.contains(&via));
         self.routes.retain(|(_, via)| via.is_none_or(is_on_link));
     }
 
-    /// Lets the node itself reach Services, as a control plane must for webhooks. kube-proxy gives their packets another
-    /// destination, but on a node without a default route there would be none.
+    /// Adds routes to the service CIDRs, which a control plane needs for webhooks. Without a default route, packets
+    /// would be rejected before kube-proxy can rewrite them.
     pub fn reach_services(&mut self, spec: &KubernetesSpec) {
         if spec.proxy != ProxyMode::None {
             self.routes.extend(spec.service_cidrs.iter().map(|range| (*range, None)));
@@ -72,7 +69,7 @@ impl PodNetworkPlan {
     }
 }
 
-/// Makes the plan from the cluster's Nodes.
+/// Computes the plan from the cluster's Nodes.
 pub fn plan(nodes: &[Value], own: &NodeName) -> PodNetworkPlan {
     let mut plan = PodNetworkPlan::default();
     for node in nodes {
@@ -96,8 +93,8 @@ fn list<T>(value: &Value, read: impl Fn(&Value) -> Option<T>) -> Vec<T> {
     value.as_array().into_iter().flatten().filter_map(read).collect()
 }
 
-/// The firewall's rules: packets of this node's pods to anybody but pods and nodes get the node's address, since nobody
-/// else knows the way back.
+/// Returns the ruleset that masquerades pod traffic to destinations other than pods and nodes, which have no route
+/// back.
 fn rules(spec: &KubernetesSpec, plan: &PodNetworkPlan) -> String {
     let mut text =
         String::from("table inet stead-pods\ndelete table inet stead-pods\ntable inet stead-pods {\n");
@@ -114,7 +111,7 @@ fn rules(spec: &KubernetesSpec, plan: &PodNetworkPlan) -> String {
     text
 }
 
-/// The pods' network as this node has it.
+/// The pod network state that has been applied on this node.
 #[derive(Debug, Default)]
 pub struct Network {
     done: PodNetworkPlan,
@@ -122,10 +119,8 @@ pub struct Network {
 }
 
 impl Network {
-    /// Brings the node to the plan. `link`: its interface on the first network.
-    ///
-    /// # Errors
-    /// What could not be done, which is tried again with the next plan.
+    /// Applies the differences between `desired` and the current state. `link` is the node's interface on the cluster
+    /// network. Whatever fails is retried on the next call.
     pub async fn apply(
         &mut self,
         wanted: &PodNetworkPlan,
@@ -142,7 +137,7 @@ impl Network {
         {
             let file = |source| PodNetworkError::File(path.clone(), source);
             if fs::read(&path).is_ok_and(|old| old != text.as_bytes()) {
-                // The bridge keeps the address that it got with its first pod, and refuses pods of another range.
+                // The bridge keeps the address from its first pod, and would reject pods from a new CIDR.
                 let remove =
                     Program::new("ip").package("iproute2").args(["link", "delete", components::BRIDGE]);
                 let _ = run(&remove, NFT_TIMEOUT, handle.reaper()).await;
@@ -185,17 +180,14 @@ impl Network {
     }
 }
 
-/// The pods' network with the ranges of the last boot, which [`Network::apply`] replaces if they have changed. A kubelet that
-/// starts without one reports that its node is not ready, and looks again after ten seconds.
+/// Returns the CNI file for the previous boot's pod CIDRs, which [`PodNetworkState::apply`] updates if they changed. A
+/// kubelet that starts without one reports NotReady and only rechecks after ten seconds.
 pub fn last(context: &Context<'_>) -> Option<ConfigFile> {
     let ranges: Vec<IpNet> = serde_json::from_slice(&fs::read(paths::POD_RANGES).ok()?).ok()?;
     context.pod_network_file(&ranges, surroundings::sees_bridged())
 }
 
-/// Has the firewall refuse connections of others to this node's API, or takes that back.
-///
-/// # Errors
-/// nft failed.
+/// Adds or removes the firewall rule that rejects remote connections to this node's API server.
 pub async fn refuse_clients(refuse: bool, reaper: &Reaper) -> Result<(), CommandError> {
     run(&refusal(refuse), NFT_TIMEOUT, reaper).await
 }
@@ -212,7 +204,7 @@ fn refusal(refuse: bool) -> Program {
     Program::new("nft").package("nftables").arg(commands.join("; "))
 }
 
-/// Describes a failure for the operator.
+/// Formats an error as a node warning.
 pub fn describe(error: &PodNetworkError) -> String {
     format!("kubernetes: {}", chain(error))
 }
@@ -257,7 +249,7 @@ mod tests {
     #[test]
     fn a_node_routes_to_every_other() {
         let mut nodes = vec![node("node1", 1), node("node2", 2), node("node3", 3)];
-        // It has just registered.
+        // node3 has just registered and has no pod CIDR yet.
         nodes[2]["spec"] = json!({});
         let mut plan = plan(&nodes, &NodeName::new("node1").unwrap());
         assert_eq!(
@@ -270,7 +262,7 @@ mod tests {
         plan.keep_on_link(&[]);
         assert_eq!(plan.routes.len(), 2);
         plan.keep_on_link(&["10.88.0.1/24".parse().unwrap(), "fd89::1/64".parse().unwrap()]);
-        assert_eq!(plan.routes.len(), 1, "the other gateway is not on a network of this node");
+        assert_eq!(plan.routes.len(), 1, "the IPv6 gateway is not on one of this node's networks");
         assert_eq!(plan.nodes.len(), 6);
         let spec: KubernetesSpec = serde_json::from_value(json!({
             "control_plane": true, "addresses": [], "service_cidrs": ["10.96.0.0/16"],

@@ -1,7 +1,9 @@
-//! Where things are in a node. Names and places are those of kubeadm and the components' defaults, so that their tools and
-//! documentation apply; what must survive a reboot lies below one directory and is bound to these places.
+//! File locations on a Kubernetes node.
+//!
+//! They follow kubeadm and the components' defaults, so that upstream tools and documentation apply. Persistent state
+//! lives under the engine's directory and is bind-mounted to these paths.
 
-/// Directories below the engine's own, and where they are bound.
+/// Subdirectories of the engine's directory, and where each is bind-mounted.
 pub const BINDS: [(&str, &str); 6] = [
     ("containerd", "/var/lib/containerd"),
     ("etc", ETC),
@@ -13,41 +15,40 @@ pub const BINDS: [(&str, &str); 6] = [
 
 /// kubeconfigs and other configuration.
 pub const ETC: &str = "/etc/kubernetes";
-/// Keys and certificates.
 pub const PKI: &str = "/etc/kubernetes/pki";
-/// The database.
+/// etcd's data directory.
 pub const ETCD: &str = "/var/lib/etcd";
-/// Images of the cluster's own registry.
+/// Storage of the built-in registry.
 pub const REGISTRY: &str = "/var/lib/docker-registry";
 /// Volumes of the local storage class.
 pub const VOLUMES: &str = "/opt/local-path-provisioner";
-/// The kubelet's own certificates.
+/// The kubelet's certificates.
 pub const KUBELET_PKI: &str = "/var/lib/kubelet/pki";
-/// Configuration of the pods' network.
+/// The CNI configuration.
 pub const CNI: &str = "/etc/cni/net.d/10-stead.conflist";
-/// The ranges of this node's pods, for the next boot.
+/// This node's pod CIDRs, saved for the next boot.
 pub const POD_RANGES: &str = "/etc/kubernetes/pod-ranges.json";
-/// The runtime's socket.
+/// containerd's socket.
 pub const RUNTIME: &str = "/run/containerd/containerd.sock";
-/// Container images that the image brings, to be imported at boot.
+/// Bundled container images, which are imported at boot.
 pub const CONTAINERS: &str = "/usr/lib/stead/containers";
-/// Manifests that the image brings, to be applied by the first control plane.
+/// Bundled manifests, which the first control plane applies.
 pub const MANIFESTS: &str = "/usr/lib/stead/kubernetes";
-/// Manifests of pods that the kubelet runs by itself.
+/// Static pod manifests.
 pub const STATIC_PODS: &str = "/etc/kubernetes/manifests";
-/// The kubelet's configuration, as kubeadm writes it. A node that has it was set up, and is never set up again.
+/// The kubelet configuration that kubeadm writes. If it exists, the node is never set up again.
 pub const KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";
-/// Arguments of the kubelet that kubeadm wrote down.
+/// The kubelet flags that kubeadm writes.
 pub const KUBELET_FLAGS: &str = "/var/lib/kubelet/kubeadm-flags.env";
-/// What kubeadm forms a cluster from, and makes a control plane's manifests from.
+/// Configuration for `kubeadm init` and for regenerating the static pods.
 pub const KUBEADM_INIT: &str = "/etc/kubernetes/kubeadm-init.yaml";
-/// What it joins with.
+/// Configuration for `kubeadm join`.
 pub const KUBEADM_JOIN: &str = "/etc/kubernetes/kubeadm-join.yaml";
-/// What it does with the documents of a machine's user.
+/// The user's kubeadm configuration on a standalone machine, with defaults added.
 pub const KUBEADM_ASKED: &str = "/run/stead/kubeadm.yaml";
-/// What it changes in what it writes.
+/// Patches that kubeadm applies to the files it writes.
 pub const KUBEADM_PATCHES: &str = "/etc/kubernetes/patches";
-/// What it is asked for the names of images with.
+/// Configuration for `kubeadm config images list`.
 pub const KUBEADM_IMAGES: &str = "/run/stead/kubeadm-images.yaml";
-/// What it said.
+/// kubeadm's output.
 pub const KUBEADM_LOG: &str = "/var/log/kubeadm.out.log";

@@ -1,7 +1,8 @@
-//! The keys of a Kubernetes cluster, and the certificates that a control plane makes with them.
+//! Creates a Kubernetes cluster's keys and issues certificates with them.
 //!
-//! The keys are made once, by the first control plane, and travel to others in their join tickets. Certificates live for
-//! three months: a control plane makes its own anew at each boot and when half of that is over. Does not own files.
+//! The first control plane creates the keys, and other control planes receive them in their join tokens. Certificates
+//! are valid for 90 days. A control plane reissues its own at each boot and after half of that time. Storing them is
+//! left to `credentials`.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rcgen::{
@@ -15,12 +16,12 @@ use time::{Duration, OffsetDateTime};
 
 /// Longer than any cluster is expected to live.
 const CA_VALIDITY: Duration = Duration::days(3650);
-/// Validity of everything that is renewed without anybody's help.
+/// Validity of leaf certificates, which are renewed automatically.
 pub const LEAF_VALIDITY: Duration = Duration::days(90);
-/// Certificates are valid from this long before they are issued: another node's clock may be slow.
+/// Certificates are backdated by this much, in case another node's clock is behind.
 const CLOCK_SKEW: Duration = Duration::hours(24);
 
-/// A certificate or key cannot be made or read.
+/// A key or certificate could not be created or parsed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {action} for {subject}")]
 pub struct PkiError {
@@ -35,13 +36,12 @@ fn failed(action: &'static str, subject: &str) -> impl FnOnce(rcgen::Error) -> P
     move |source| PkiError { action, subject, source }
 }
 
-/// A certificate with its key, both PEM. The key is a secret.
+/// A certificate and its private key, in PEM format.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pair {
-    /// The certificate.
     pub certificate: String,
-    /// The key (PKCS #8).
+    /// PKCS #8.
     pub key: String,
 }
 
@@ -51,19 +51,19 @@ impl std::fmt::Debug for Pair {
     }
 }
 
-/// What all control planes of a cluster share. Secrets.
+/// The secret keys that all control planes of a cluster share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterKeys {
-    /// Signs every identity of the cluster.
+    /// Signs the certificates of components and nodes.
     pub ca: Pair,
-    /// Signs those of etcd and its clients, so that no other certificate opens the database.
+    /// Signs the certificates of etcd and its clients, so that no other certificate can access the database.
     pub etcd_ca: Pair,
-    /// Signs the API server towards extension servers.
+    /// Signs the API server's client certificate for extension API servers.
     pub front_proxy_ca: Pair,
-    /// Signs the tokens of service accounts: public and private key.
+    /// The public and private key for service account tokens.
     pub service_accounts: Pair,
-    /// Key with which Secrets are encrypted in etcd: 32 bytes, base64.
+    /// The key that encrypts Secrets in etcd: 32 bytes, base64-encoded.
     pub encryption: Secret,
 }
 
@@ -71,7 +71,7 @@ impl Stored for ClusterKeys {
     const FORMAT: Format = Format::implicit("Kubernetes key file");
 }
 
-/// Text that is never shown.
+/// A string that `Debug` does not print.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(pub String);
@@ -83,10 +83,7 @@ impl std::fmt::Debug for Secret {
 }
 
 impl ClusterKeys {
-    /// Makes new keys; `random` is for the encryption of Secrets.
-    ///
-    /// # Errors
-    /// The random source failed.
+    /// Generates new keys. `random` becomes the key that encrypts Secrets.
     pub fn create(random: [u8; 32], now: OffsetDateTime) -> Result<Self, PkiError> {
         let accounts = key("service accounts")?;
         Ok(Self {
@@ -99,47 +96,42 @@ impl ClusterKeys {
     }
 }
 
-/// Whose certificate is made, and what for.
+/// The identity and purpose of a certificate.
 #[derive(Debug, Clone, Default)]
 pub struct Subject<'a> {
-    /// The common name: the user that Kubernetes sees.
+    /// The common name, which Kubernetes uses as the user name.
     pub name: &'a str,
-    /// The organisation: the user's group.
+    /// The organisation, which Kubernetes uses as the group.
     pub group: Option<&'a str>,
-    /// Names of a server.
+    /// A server's DNS names.
     pub names: Vec<String>,
-    /// Addresses of a server.
+    /// A server's IP addresses.
     pub addresses: Vec<IpAddr>,
-    /// Whether it is a server.
+    /// Whether the certificate allows server authentication.
     pub server: bool,
-    /// Whether it is a client.
+    /// Whether the certificate allows client authentication.
     pub client: bool,
 }
 
 impl<'a> Subject<'a> {
-    /// A client of the API.
     pub fn client(name: &'a str, group: Option<&'a str>) -> Self {
         Self { name, group, client: true, ..Self::default() }
     }
-    /// A server with these names and addresses.
     pub fn server(name: &'a str, names: Vec<String>, addresses: Vec<IpAddr>) -> Self {
         Self { name, names, addresses, server: true, ..Self::default() }
     }
 }
 
 impl Pair {
-    /// Issues a certificate with this authority.
-    ///
-    /// # Errors
-    /// The authority's PEM is damaged, a name cannot stand in a certificate, or the random source failed.
+    /// Issues a certificate signed by this CA.
     pub fn issue(&self, subject: &Subject<'_>, now: OffsetDateTime) -> Result<Self, PkiError> {
-        let own = KeyPair::from_pem(&self.key).map_err(failed("read the authority's key", subject.name))?;
+        let own = KeyPair::from_pem(&self.key).map_err(failed("read the CA key", subject.name))?;
         let issuer = Issuer::from_ca_cert_pem(&self.certificate, own)
-            .map_err(failed("read the authority's certificate", subject.name))?;
+            .map_err(failed("read the CA certificate", subject.name))?;
         let key = key(subject.name)?;
         let mut params = params(subject.name, subject.group, now, LEAF_VALIDITY);
         for name in &subject.names {
-            let name = Ia5String::try_from(name.as_str()).map_err(failed("use a name", name))?;
+            let name = Ia5String::try_from(name.as_str()).map_err(failed("encode a DNS name", name))?;
             params.subject_alt_names.push(SanType::DnsName(name));
         }
         params.subject_alt_names.extend(subject.addresses.iter().copied().map(SanType::IpAddress));
@@ -158,10 +150,7 @@ impl Pair {
     }
 }
 
-/// A new key and a request for a client's certificate with it, both PEM.
-///
-/// # Errors
-/// The random source failed.
+/// Generates a key and a client certificate signing request for it, both in PEM format.
 pub fn request(name: &str) -> Result<(String, String), PkiError> {
     let key = key(name)?;
     let mut params = CertificateParams::default();
@@ -185,7 +174,7 @@ fn authority(name: &str, now: OffsetDateTime) -> Result<Pair, PkiError> {
 }
 
 fn key(subject: &str) -> Result<KeyPair, PkiError> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed("make a key", subject))
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed("generate a key", subject))
 }
 
 fn params(name: &str, group: Option<&str>, now: OffsetDateTime, validity: Duration) -> CertificateParams {
@@ -200,12 +189,12 @@ fn params(name: &str, group: Option<&str>, now: OffsetDateTime, validity: Durati
     params
 }
 
-/// Whether a certificate has run out, or will within the hour; a damaged one has.
+/// Returns whether a certificate is invalid, expired, or expires within an hour.
 pub fn is_expired(certificate_pem: &str, now: OffsetDateTime) -> bool {
     validity(certificate_pem).is_none_or(|(_, end)| now + Duration::hours(1) > end)
 }
 
-/// Whether half of a certificate's time is over.
+/// Returns whether half of a certificate's lifetime has passed.
 pub fn is_due(certificate_pem: &str, now: OffsetDateTime) -> bool {
     validity(certificate_pem).is_none_or(|(begin, end)| now > begin + (end - begin) / 2)
 }
@@ -216,7 +205,7 @@ fn validity(certificate_pem: &str) -> Option<(OffsetDateTime, OffsetDateTime)> {
     Some((validity.not_before.to_datetime(), validity.not_after.to_datetime()))
 }
 
-/// The common name of a certificate; `None` when it has none or is damaged.
+/// Returns a certificate's common name, or `None` if it has none or cannot be parsed.
 pub fn common_name(certificate_pem: &str) -> Option<String> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(certificate_pem.as_bytes()).ok()?;
     let certificate = pem.parse_x509().ok()?;
@@ -249,7 +238,7 @@ mod tests {
         leaf.verify_signature(Some(ca.public_key())).unwrap();
         let (_, pem) = x509_parser::pem::parse_x509_pem(keys.etcd_ca.certificate.as_bytes()).unwrap();
         assert!(leaf.verify_signature(Some(pem.parse_x509().unwrap().public_key())).is_err());
-        assert_eq!(common_name("nonsense"), None);
+        assert_eq!(common_name("garbage"), None);
         for (days, due, expired) in
             [(0, false, false), (50, true, false), (89, true, false), (90, true, true)]
         {

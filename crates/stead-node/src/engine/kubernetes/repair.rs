@@ -1,10 +1,8 @@
-//! A control plane whose database does not start: it gets a copy of the others', if there are others.
+//! Repairs a control plane whose etcd does not start, by resyncing it from the other members.
 //!
-//! ```text
-//! etcd ends again and again -> the others have a quorum? -> `replacing` is remembered, the database moves to replaced/
-//!   -> the member leaves etcd and joins anew, as a learner -> it has its vote
-//! ```
-//! Whatever is cut short is begun again at the next start. A lone control plane keeps what it has, and says what is wrong.
+//! If etcd keeps crashing and the others have quorum, the node records `replacing`, moves its data to `replaced/`,
+//! leaves etcd, rejoins as a learner and is promoted. An interrupted repair restarts at the next boot. A single control
+//! plane keeps its data and reports the error.
 
 use super::{
     Member, STOP_PATIENCE, backup, components, database,
@@ -18,19 +16,20 @@ use crate::blocking::blocking;
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Instant};
 use stead_model::agent::{EngineState, EventKind, ServiceState};
 
-/// etcd that has ended so often, without having been ready between, does not start: one end may have been a kill.
+/// Number of restarts without becoming ready that counts as a crash loop. A single exit may just have been a kill.
 pub const ENDS: u32 = 4;
-/// It listens before it reads all of its database, so only after this time it counts as ready.
+/// etcd listens before it has read its entire database, so it only counts as ready after this long.
 const STEADY_MS: u64 = 5000;
-/// etcd extends its log by pieces of 64 MB (`SegmentSizeBytes`), so with less room it ends whatever its database is like.
+/// etcd grows its WAL in 64 MB segments (`SegmentSizeBytes`), and crashes with less free space even if its data is
+/// intact.
 const ROOM: u64 = 64 << 20;
 
-/// How often etcd had been started when it was last seen ready.
+/// etcd's restart count when it was last seen ready.
 #[derive(Debug, Default)]
 pub struct Health(u32);
 
 impl Member {
-    /// Whether this node's database cannot be started.
+    /// Fails if this node's etcd is in a crash loop.
     pub(super) fn check_database(&self, health: &mut Health) -> Result<(), KubernetesError> {
         let service = self.handle.service(components::DATABASE);
         let Some(service) = service.filter(|s| s.state != ServiceState::Stopped) else { return Ok(()) };
@@ -48,7 +47,7 @@ impl Member {
         Err(KubernetesError::Database { why: service.last_exit.unwrap_or_default() })
     }
 
-    /// Makes this node's database a copy of the others', and starts the control plane with it.
+    /// Resyncs this node's etcd from the other members and starts the control plane.
     pub(super) async fn replace_database(
         self: &Arc<Self>,
         keys: pki::ClusterKeys,
@@ -61,14 +60,14 @@ impl Member {
             .copied()
             .filter(|c| c.ip() != own && !c.ip().is_loopback())
             .collect();
-        self.set(EngineState::Starting, Some("copying the database of the other control planes".into()));
-        // The certificates towards etcd may have expired.
+        self.set(EngineState::Starting, Some("resyncing etcd from the other control planes".into()));
+        // The etcd client certificates may have expired.
         self.write(install::control_plane(&keys, &self.context(false), self.operators(), now())?).await?;
         let mut answering = Err(KubernetesError::Database { why: "no other control plane is known".into() });
         for other in &others {
-            // Only a quorum answers.
+            // This only succeeds if the other members have quorum.
             answering = etcd::members(&database(*other)).await.map(|_| *other).map_err(failed(
-                "replace the database, which does not start, by that of the other control planes",
+                "resync the failed etcd member from the other control planes",
             ));
             if answering.is_ok() {
                 break;
@@ -80,11 +79,11 @@ impl Member {
                 .stop_some(&[components::API, components::DATABASE], Instant::now() + STOP_PATIENCE)
                 .await;
         }
-        // What an earlier attempt has copied is no loss.
+        // A partial copy from an earlier attempt is not worth keeping.
         let (directory, keep) = (self.directory.clone(), !memory.replacing);
         self.remember(Memory { replacing: true, ..memory }).await?;
         blocking(move || backup::set_aside(&directory, keep)).await?;
-        self.handle.note(EventKind::Engine, "kubernetes: the database is replaced by a copy of the others'");
+        self.handle.note(EventKind::Engine, "kubernetes: resyncing etcd from the other control planes");
         let peer = format!("https://{}", SocketAddr::new(own, components::ETCD_PORTS.1));
         let (learner, members) =
             etcd::add(&other, self.node.as_str(), &peer).await.map_err(failed("add a member to etcd"))?;
@@ -98,7 +97,7 @@ impl Member {
     }
 }
 
-/// Whether there is a database.
+/// Returns whether etcd's data directory holds a database.
 pub fn has_database() -> bool {
     Path::new(paths::ETCD).join(backup::DATABASE).exists()
 }

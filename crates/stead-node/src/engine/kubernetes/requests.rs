@@ -1,4 +1,4 @@
-//! What a member says of itself and does for others: its state, tickets, removals, access.
+//! Reports a member's status and handles agent requests: join tokens, node removal and client access.
 
 use super::{
     DRAIN_PATIENCE, LOOK_PATIENCE, Member, STOP_PATIENCE, access, components, drain,
@@ -24,16 +24,15 @@ use stead_model::{
 };
 use tokio::time::timeout;
 
-/// What is wrong with a member whose Node was deleted.
-const NO_NODE: &str = "it has no Node in the cluster";
+/// Status detail of a member whose Node object was deleted.
+const NO_NODE: &str = "its Node object is missing from the cluster";
 
-/// What the node's engine says of itself and does for others.
 impl Member {
     pub(super) fn learn(&self, ca: &str) {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).certificate = Some(ca.to_owned());
     }
 
-    /// Looks at this node's Node, if it is a member.
+    /// Refreshes the status from this node's Node object, unless the node is waiting for a token.
     pub(super) async fn look(&self) {
         let last = self.last_seen().state;
         if last == EngineState::Waiting {
@@ -43,7 +42,7 @@ impl Member {
         let path = drain::path(&self.node);
         let looked = match timeout(LOOK_PATIENCE, api.get(&path)).await {
             Ok(looked) => looked.map_err(|e| (e.is_missing(), chain(&e))),
-            Err(_) => Err((false, "the API does not answer in time".to_owned())),
+            Err(_) => Err((false, "timed out waiting for the API server".to_owned())),
         };
         let (state, detail) = judge(looked, last, self.part.control_plane);
         self.set(state, detail);
@@ -55,7 +54,7 @@ impl Member {
         }
     }
 
-    /// Whether this member's Node is gone, though the API answers.
+    /// Returns whether the API server reports that this member's Node does not exist.
     pub(super) fn is_deleted(&self) -> bool {
         let seen = self.last_seen();
         seen.state == EngineState::Offline && seen.detail.as_deref() == Some(NO_NODE)
@@ -96,7 +95,7 @@ impl Member {
         Ok(ticket.encode())
     }
 
-    /// From the second control plane on, controllers and schedulers agree on who works.
+    /// Enables leader election for the controller manager and scheduler before a second control plane joins.
     pub(super) async fn share_the_lead(&self) -> Result<(), KubernetesError> {
         let memory = self.recall().await?;
         if !memory.alone {
@@ -120,7 +119,7 @@ impl Member {
         let api = self.admin()?;
         let node = &request.member;
         if request.force {
-            // Its machine is gone: nobody will confirm the end of its pods.
+            // The machine is gone, so no kubelet will confirm that its pods have terminated.
             let list = format!("/api/v1/pods?fieldSelector=spec.nodeName={node}");
             let pods = api.get(&list).await.map_err(failed("list the pods of a node"))?;
             for pod in pods["items"].as_array().into_iter().flatten() {
@@ -134,7 +133,7 @@ impl Member {
             }
         } else {
             if !request.stays {
-                let kept = drain::only_there(&api, node).await.map_err(failed("look what a node has"))?;
+                let kept = drain::only_there(&api, node).await.map_err(failed("list the node's local volumes and pods"))?;
                 if !kept.is_empty() {
                     return Err(KubernetesError::OnlyThere { node: node.clone(), what: kept.join(", ") });
                 }
@@ -168,7 +167,7 @@ impl Member {
         let user = pki::common_name(&request.certificate_pem).filter(|name| name != PROXY_USER);
         let user = user.unwrap_or_else(|| request.client.clone());
         match manifests::apply(&api, &manifests::administrator(&user)).await {
-            // Whoever had access before has it still, and needs it to see what is wrong.
+            // Existing users keep their access, and need the kubeconfig to debug the API server.
             Err(e) if e.had_no_answer() => {}
             applied => applied?,
         }
@@ -177,7 +176,8 @@ impl Member {
     }
 }
 
-/// The state of a node from its Node, or from the failure to read it: whether it is missing, and why.
+/// Derives the engine state from the Node object, or from the error reading it. The error's flag is true for "not
+/// found".
 pub(super) fn judge(
     looked: Result<Value, (bool, String)>,
     last: EngineState,
@@ -189,7 +189,7 @@ pub(super) fn judge(
         Err((true, _)) if formed => {
             return (EngineState::Offline, Some(NO_NODE.into()));
         }
-        Err((true, _)) if control_plane => return (EngineState::Serving, Some("registers itself".into())),
+        Err((true, _)) if control_plane => return (EngineState::Serving, Some("registering the node".into())),
         Err((_, why)) => {
             return (if formed { EngineState::Offline } else { EngineState::Forming }, Some(why));
         }
@@ -202,7 +202,7 @@ pub(super) fn judge(
             _ => (EngineState::Online, None),
         };
     }
-    let why = ready.and_then(|c| c["message"].as_str()).unwrap_or("it has not reported yet").to_owned();
+    let why = ready.and_then(|c| c["message"].as_str()).unwrap_or("the kubelet has not reported its status yet").to_owned();
     let state = match (formed, control_plane) {
         (true, _) => EngineState::Offline,
         (false, true) => EngineState::Serving,
@@ -211,7 +211,7 @@ pub(super) fn judge(
     (state, Some(why))
 }
 
-/// A pod as people see it: its phase, or the reason that keeps a container from running.
+/// Summarises a pod. Its state is its phase, or the reason why a container is not running.
 pub(super) fn pod(pod: &Value) -> InstanceStatus {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let statuses = ["initContainerStatuses", "containerStatuses"];

@@ -1,6 +1,6 @@
-//! Requests for certificates: which of them a control plane approves, and how a node asks for a new one.
+//! Decides which certificate signing requests (CSRs) to approve, and builds the CSR for kube-proxy.
 //!
-//! The controllers sign what is approved, and approve the kubelets' own client certificates by themselves.
+//! The controller manager signs approved requests, and approves the kubelets' client certificates itself.
 
 use super::{
     install::PROXY_USER,
@@ -16,25 +16,22 @@ use x509_parser::{
     prelude::FromDer,
 };
 
-/// Path of the requests.
+/// API path of the CSR collection.
 pub const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
-/// Signs certificates of clients.
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
-/// Signs certificates with which kubelets serve.
 const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 
-/// What is done with a request.
+/// The decision on a CSR.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// It is decided already, or somebody else's to decide.
+    /// The request is already decided, or is not this approver's responsibility.
     Pass,
-    /// It is what a node may ask for.
     Approve,
-    /// A node asks for what is not its own.
+    /// A node requested an identity or address that is not its own.
     Deny(String),
 }
 
-/// Judges a request, given the cluster's Nodes.
+/// Decides on a CSR, given the cluster's Nodes.
 pub fn judge(request: &Value, nodes: &[Value]) -> Verdict {
     let spec = &request["spec"];
     let decided = request["status"]["conditions"].as_array().is_some_and(|c| !c.is_empty());
@@ -45,12 +42,12 @@ pub fn judge(request: &Value, nodes: &[Value]) -> Verdict {
         return Verdict::Pass;
     }
     match read(spec["request"].as_str().unwrap_or_default()) {
-        None => Verdict::Deny("the request is damaged".into()),
+        None => Verdict::Deny("the certificate signing request is malformed".into()),
         Some(asked) if signer == CLIENT_SIGNER => {
             if asked.name == PROXY_USER && asked.groups.is_empty() {
                 Verdict::Approve
             } else {
-                Verdict::Deny(format!("{user} may not be {:?}", asked.name))
+                Verdict::Deny(format!("{user} may not request a certificate for {:?}", asked.name))
             }
         }
         Some(asked) => {
@@ -64,7 +61,7 @@ pub fn judge(request: &Value, nodes: &[Value]) -> Verdict {
             match foreign {
                 _ if known.is_none() => Verdict::Pass,
                 _ if asked.name != user || asked.groups != ["system:nodes"] => {
-                    Verdict::Deny(format!("{user} may not be {:?}", asked.name))
+                    Verdict::Deny(format!("{user} may not request a certificate for {:?}", asked.name))
                 }
                 Some(name) => Verdict::Deny(format!("{name} is not an address or name of {node}")),
                 None => Verdict::Approve,
@@ -73,15 +70,15 @@ pub fn judge(request: &Value, nodes: &[Value]) -> Verdict {
     }
 }
 
-/// What a request asks for.
+/// The subject of a CSR.
 struct Asked {
     name: String,
     groups: Vec<String>,
-    /// Names and addresses of a server.
+    /// The subject alternative names.
     names: Vec<String>,
 }
 
-/// Reads a request: base64 of PEM, as the API has it.
+/// Parses a CSR from base64-encoded PEM, as the API stores it, and verifies its signature.
 fn read(request: &str) -> Option<Asked> {
     let pem = STANDARD.decode(request).ok()?;
     let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).ok()?;
@@ -111,11 +108,11 @@ fn read(request: &str) -> Option<Asked> {
     Some(Asked { name, groups, names })
 }
 
-/// The request with the verdict, to be put to its `approval`; `None` when there is nothing to say.
+/// Returns the CSR with the verdict's condition, for its `approval` subresource. Returns `None` for [`Verdict::Skip`].
 pub fn decided(mut request: Value, verdict: &Verdict) -> Option<Value> {
     let (kind, message) = match verdict {
         Verdict::Pass => return None,
-        Verdict::Approve => ("Approved", "its node may have it"),
+        Verdict::Approve => ("Approved", "the node is entitled to this certificate"),
         Verdict::Deny(why) => ("Denied", why.as_str()),
     };
     request["status"]["conditions"] =
@@ -123,10 +120,7 @@ pub fn decided(mut request: Value, verdict: &Verdict) -> Option<Value> {
     Some(request)
 }
 
-/// A new key, and the request for kube-proxy's certificate with it, as a node posts it.
-///
-/// # Errors
-/// The random source failed.
+/// Generates a key and the CSR object for kube-proxy's certificate.
 pub fn ask_for_proxy(node: &NodeName) -> Result<(String, Value), PkiError> {
     let (key, request) = pki::request(PROXY_USER)?;
     let document = json!({
@@ -184,7 +178,7 @@ mod tests {
         assert_eq!(
             verdict("alice", CLIENT_SIGNER, PROXY_USER, None, &[]),
             Verdict::Pass,
-            "people decide about people"
+            "requests from users are left to an administrator"
         );
         assert_eq!(
             verdict("system:node:n9", SERVING_SIGNER, "system:node:n9", nodes_group, &[]),

@@ -1,20 +1,21 @@
-//! Replicas of the cluster's DNS on different nodes: they start together on the first node, when there is no other yet, and
-//! after a while on few nodes the scheduler leaves them where they are.
+//! Spreads the cluster DNS replicas across nodes. They all start on the first node, before any other has joined, and
+//! the scheduler never rebalances them.
 
 use super::{Member, drain, external};
 use serde_json::Value;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::{sync::watch, time::sleep};
 
-/// The replicas, in their namespace.
+/// API path that lists the DNS pods.
 const REPLICAS: &str = "/api/v1/namespaces/kube-system/pods?labelSelector=k8s-app%3Dkube-dns";
-/// Time between a change of the nodes and a look: a cluster that is being formed has more urgent things to do.
+/// Delay after a node change, so that rebalancing does not compete with cluster formation.
 const SETTLING: Duration = Duration::from_secs(10);
 /// The taint that the replicas tolerate.
 const TOLERATED: &str = "node-role.kubernetes.io/control-plane";
 
 impl Member {
-    /// Moves a replica when all are on one node and another could have it. One control plane does so.
+    /// Evicts one replica if all are on one node and another node could run it. Only the leading control plane does
+    /// this.
     pub(super) async fn spread_dns(&self, mut nodes: watch::Receiver<Vec<Value>>) {
         while nodes.changed().await.is_ok() {
             sleep(SETTLING).await;
@@ -29,7 +30,7 @@ impl Member {
                 match next(pods, &nodes) {
                     Next::Stay => break,
                     Next::Wait => sleep(SETTLING).await,
-                    // A budget may refuse it: then it is the user's wish.
+                    // If a disruption budget rejects the eviction, respect it.
                     Next::Move(pod) => {
                         let _ = drain::evict(&api, pod).await;
                         break;
@@ -40,14 +41,13 @@ impl Member {
     }
 }
 
-/// What is done about the replicas.
 #[derive(Debug, PartialEq)]
 enum Next<'a> {
-    /// They are on several nodes, or there is no other.
+    /// The replicas are already spread, or no other node is available.
     Stay,
-    /// Not all of them serve yet.
+    /// Some replicas are not ready yet.
     Wait,
-    /// This one goes to another node.
+    /// Evict this replica.
     Move(&'a Value),
 }
 

@@ -1,6 +1,7 @@
-//! Who starts the components: the node, each as a service of its own, or kubeadm.
+//! Starts the Kubernetes components either directly as node services or through kubeadm.
 //!
-//! The only place that distinguishes the two. etcd, kube-proxy and the pods' network are the node's in both.
+//! No other module distinguishes the two bootstrap modes. The node runs etcd, kube-proxy and the pod network itself in
+//! both.
 
 use super::{
     EAGER_POLL, Member, STOP_PATIENCE,
@@ -14,13 +15,12 @@ use std::{path::Path, sync::Arc, time::Instant};
 use stead_model::kubernetes::Bootstrap;
 use tokio::time::sleep;
 
-/// What the two ways do differently.
 impl Member {
     fn by_kubeadm(&self) -> bool {
         self.part.bootstrap == Bootstrap::Kubeadm
     }
 
-    /// The files of a control plane, as those who read them want them.
+    /// Adapts a control plane's files to the bootstrap mode.
     pub(super) fn fitted(&self, mut files: Vec<ConfigFile>, alone: bool) -> Vec<ConfigFile> {
         if self.by_kubeadm() {
             kubeadm::embed(&mut files, &kubeadm::administrators_api(&self.context(alone), alone));
@@ -28,7 +28,7 @@ impl Member {
         files
     }
 
-    /// Starts the API of this control plane, whose database runs. `alone`: there is no other.
+    /// Starts the API server. etcd must already be running.
     pub(super) async fn start_api(
         self: &Arc<Self>,
         context: &Context<'_>,
@@ -38,7 +38,7 @@ impl Member {
             self.add(vec![context.api()]);
             return Ok(());
         }
-        // Its kubelet registers while kubeadm runs.
+        // The kubelet registers while kubeadm runs, so it needs the local API server as a target.
         self.control_planes.send_modify(|all| *all = targets(true, all));
         let _ = self.imported.subscribe().wait_for(|done| *done).await;
         let version = self.version().await?;
@@ -51,7 +51,7 @@ impl Member {
                 false => self.kubeadm(&["join", "--config", paths::KUBEADM_JOIN], true).await,
             };
         }
-        // It is a member already: the image or the cluster file may be newer than its manifests.
+        // On an existing member, regenerate the manifests, because the image or the cluster file may have changed.
         for phase in [&["control-plane", "all"][..], &["kubelet-start"]] {
             self.kubeadm(&[&["init", "phase"], phase, &config].concat(), false).await?;
         }
@@ -61,7 +61,7 @@ impl Member {
         Ok(())
     }
 
-    /// Stores in the cluster what kubeadm's users find there, once the API answers.
+    /// Uploads the kubeadm configuration to the cluster once the API server is ready.
     async fn tell_kubeadm(&self) {
         while self.administrator.get("/readyz").await.is_err() {
             sleep(EAGER_POLL).await;
@@ -72,21 +72,21 @@ impl Member {
         }
     }
 
-    /// Starts what a control plane has besides, once its API answers.
+    /// Starts the controller manager and the scheduler. With kubeadm they already run as static pods.
     pub(super) fn start_controllers(&self, context: &Context<'_>) {
         if !self.by_kubeadm() {
             self.add(vec![context.controllers(), context.scheduler()]);
         }
     }
 
-    /// Starts what runs pods.
+    /// Starts the kubelet, running `kubeadm join` first if necessary.
     pub(super) async fn start_kubelet(&self, context: &Context<'_>) -> Result<(), KubernetesError> {
         if !self.by_kubeadm() {
             self.write(vec![context.kubelet_file()]).await?;
             self.add(vec![context.kubelet()]);
             return Ok(());
         }
-        // A control plane's runs already: its API is a pod.
+        // On a control plane the kubelet is already running, because it hosts the API server.
         if self.part.control_plane || self.start_written_kubelet().await {
             return Ok(());
         }
@@ -95,7 +95,7 @@ impl Member {
         self.kubeadm(&["join", "--config", paths::KUBEADM_JOIN], true).await
     }
 
-    /// Starts anew what runs pods. They run on.
+    /// Restarts the kubelet. Pods keep running.
     pub(super) async fn restart_kubelet(&self) {
         let Some(services) = self.services.get() else { return };
         services.stop_some(&[KUBELET], Instant::now() + STOP_PATIENCE).await;
@@ -106,19 +106,19 @@ impl Member {
         }
     }
 
-    /// Whether controllers and scheduler agree with those of other control planes who works, from the beginning.
+    /// Returns whether leader election is enabled even with a single control plane.
     pub(super) fn always_shares_the_lead(&self) -> bool {
         self.by_kubeadm()
     }
 
-    /// Makes the components use a control plane's new certificates.
+    /// Makes the components pick up a control plane's renewed certificates.
     pub(super) async fn certificates_changed(&self) {
         if self.by_kubeadm() {
             self.restart_readers().await;
         }
     }
 
-    /// Stops what goes on without the node's services.
+    /// Stops the components that do not run as node services.
     pub(super) async fn stop_the_rest(&self) {
         if self.by_kubeadm() {
             self.remove_pods().await;

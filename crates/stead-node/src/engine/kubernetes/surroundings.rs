@@ -1,4 +1,4 @@
-//! What the components expect of the system they run on, beyond what every node has.
+//! Prepares the host for Kubernetes: state directories, shared mounts, a machine ID and IP forwarding.
 
 use super::paths;
 use crate::{chain, files, mounts, sysctl};
@@ -13,17 +13,17 @@ use std::{
 };
 use stead_os::{PathContext, PathError};
 
-/// Parameters of the network namespace: a node passes its pods' packets on.
+/// Sysctls that let the node forward its pods' traffic.
 const FORWARDING: [(&str, &str); 3] = [
     ("net.ipv4.ip_forward", "1"),
     ("net.ipv6.conf.all.forwarding", "1"),
-    // Services of pods on the same bridge are found by the firewall; absent without br_netfilter.
+    // Lets Services reach pods on the same bridge. It only exists with br_netfilter.
     ("net.bridge.bridge-nf-call-iptables", "1"),
 ];
-/// The kernel's messages, which kubelet wants to read: a namespace node has none.
+/// The kubelet requires this device, which a namespace node does not have.
 const KMSG: &str = "/dev/kmsg";
 
-/// Prepares the system; `directory` is the engine's. Returns warnings. Blocks.
+/// Prepares the host and returns warnings. `directory` is the engine's state directory. Blocks on I/O.
 pub fn prepare(directory: &Path) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut check = |done: Result<(), PathError>| {
@@ -39,7 +39,7 @@ pub fn prepare(directory: &Path) -> Vec<String> {
         check(machine_id().at("write", Path::new("/etc/machine-id")));
     }
     if !Path::new(KMSG).exists() {
-        check(symlink("/dev/null", KMSG).at("make", Path::new(KMSG)));
+        check(symlink("create", KMSG).at("make", Path::new(KMSG)));
     }
     for (key, value) in FORWARDING {
         let path = sysctl::path(key);
@@ -53,21 +53,21 @@ pub fn prepare(directory: &Path) -> Vec<String> {
 fn bind(source: &Path, target: &Path) -> Result<(), PathError> {
     let mut private = fs::DirBuilder::new();
     private.recursive(true).mode(0o711);
-    private.create(source).at("make directory", source)?;
-    fs::create_dir_all(target).at("make directory", target)?;
+    private.create(source).at("create directory", source)?;
+    fs::create_dir_all(target).at("create directory", target)?;
     if mounts::current().iter().any(|m| m.at == target) {
         return Ok(());
     }
     mount_bind(source, target).map_err(io::Error::from).at("mount", target)
 }
 
-/// Mounts made in the node appear in its pods, as volumes with mount propagation ask for.
+/// Makes all mounts shared, which volumes with mount propagation require.
 fn shared() -> Result<(), PathError> {
     let flags = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
-    mount_change("/", flags).map_err(io::Error::from).at("share the mounts of", Path::new("/"))
+    mount_change("/", flags).map_err(io::Error::from).at("enable mount propagation on", Path::new("/"))
 }
 
-/// A machine id that stays for this boot: a node's identity is its name.
+/// Writes a random machine ID. It need not persist, because a node is identified by its name.
 fn machine_id() -> io::Result<()> {
     let id = fs::read_to_string("/proc/sys/kernel/random/uuid")?.replace('-', "");
     files::replace(Path::new("/etc/machine-id"), id.as_bytes())?;
@@ -75,12 +75,12 @@ fn machine_id() -> io::Result<()> {
     fs::set_permissions("/etc/machine-id", readable)
 }
 
-/// Whether processes may be made less likely to be killed when memory is short.
+/// Returns whether this process may lower OOM scores.
 pub fn may_protect() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_RESOURCE))
 }
 
-/// Whether the firewall sees packets between ports of a bridge.
+/// Returns whether the firewall sees bridged traffic.
 pub fn sees_bridged() -> bool {
     Path::new("/proc/sys/net/bridge/bridge-nf-call-iptables").exists()
 }

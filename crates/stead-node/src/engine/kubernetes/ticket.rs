@@ -1,7 +1,7 @@
-//! Join tickets: everything with which one node may join, in one token.
+//! Encodes everything that a node needs to join the cluster in a single token.
 //!
-//! A control plane issues the node's certificates when it is asked for the ticket, so that the node joins without waiting
-//! for the controllers; from then on the kubelet renews its own.
+//! A control plane issues the node's certificates along with the token, so the node can join without waiting for a CSR.
+//! The kubelet rotates its own certificates afterwards.
 
 use super::pki::{ClusterKeys, Pair};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -9,78 +9,70 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use stead_model::{NodeName, agent::Token};
 
-/// Longest ticket read, in characters: one of a control plane has 12 KiB.
+/// Maximum token length, in characters. A control plane's token takes 12 KiB.
 const MAX_LENGTH: usize = 256 << 10;
 
-/// A token is not a ticket.
+/// A join token is invalid or meant for another node.
 #[derive(Debug, thiserror::Error)]
 pub enum TicketError {
-    /// It is not base64 of a reasonable length.
-    #[error("the token is damaged")]
+    /// The token is too long or is not valid base64.
+    #[error("the join token is corrupt")]
     Damaged,
-    /// It is not a ticket of this version.
-    #[error("the token is not a join ticket")]
+    /// The token's contents do not match this version's format.
+    #[error("the token is not a Kubernetes join token")]
     Content(#[source] serde_json::Error),
-    /// It is for somebody else.
-    #[error("the join ticket is for {0}, not for this node")]
+    #[error("the join token is for {0}, not for this node")]
     OtherNode(NodeName),
-    /// It is for the other part.
-    #[error("the join ticket is for a {0}, which this node is not")]
+    #[error("the join token is for a {0}, but this node has a different role")]
     OtherPart(&'static str),
 }
 
-/// A ticket. A secret.
+/// The contents of a join token, which include private keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ticket {
-    /// Who may join.
+    /// The node that may join.
     pub node: NodeName,
-    /// Where the API answers.
+    /// The addresses of the API servers.
     pub control_planes: Vec<SocketAddr>,
-    /// What a node has.
     pub identity: NodeIdentity,
-    /// What a control plane has besides.
+    /// Present if the node joins as a control plane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub control_plane: Option<ControlPlaneTicket>,
 }
 
-/// The certificates of a node.
+/// A node's certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeIdentity {
     /// The cluster's CA.
     pub ca: String,
-    /// The kubelet towards the API.
+    /// The kubelet's client certificate.
     pub kubelet: Pair,
-    /// The kubelet towards its clients.
+    /// The kubelet's serving certificate.
     pub kubelet_server: Pair,
-    /// kube-proxy, and the node's own look at the cluster.
+    /// The client certificate of kube-proxy and the node's own controllers.
     pub proxy: Pair,
 }
 
-/// What only a control plane gets.
+/// The additional data that a joining control plane needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ControlPlaneTicket {
-    /// The cluster's keys.
     pub keys: ClusterKeys,
-    /// The members of etcd with the new one, as `--initial-cluster` takes them.
+    /// etcd's `--initial-cluster` value, including the new member.
     pub members: String,
-    /// The new member's id in etcd: it is a learner, to be promoted.
+    /// The etcd ID of the new member, which starts as a learner.
     pub learner: String,
 }
 
 impl Ticket {
-    /// The ticket as a token.
     pub fn encode(&self) -> Token {
         let json = serde_json::to_vec(self).unwrap_or_default();
         Token { token: URL_SAFE_NO_PAD.encode(json) }
     }
 
-    /// Reads a token, which must be for this node in this part.
-    ///
-    /// # Errors
-    /// [`TicketError`].
+    /// Decodes a token and checks that it is for this node and role.
     pub fn decode(token: &Token, node: &NodeName, control_plane: bool) -> Result<Self, TicketError> {
         let text = token.token.trim();
         if text.len() > MAX_LENGTH {
@@ -125,9 +117,9 @@ mod tests {
         let token = ticket.encode();
         assert_eq!(Ticket::decode(&token, &name("node2"), false).unwrap(), ticket);
         let said = |node: &str, part| Ticket::decode(&token, &name(node), part).unwrap_err().to_string();
-        assert_eq!(said("node3", false), "the join ticket is for node2, not for this node");
-        assert_eq!(said("node2", true), "the join ticket is for a worker, which this node is not");
-        assert!(!format!("{ticket:?}").contains('K'), "keys are not shown");
+        assert_eq!(said("node3", false), "the join token is for node2, not for this node");
+        assert_eq!(said("node2", true), "the join token is for a worker, but this node has a different role");
+        assert!(!format!("{ticket:?}").contains('K'), "Debug must not print keys");
     }
 
     proptest! {

@@ -1,4 +1,4 @@
-//! Access to a node's agent, with certificates of a CA made here, from inside the node's network namespace.
+//! Connects to a test node's agent from inside its network namespace, with certificates from a test CA.
 
 use super::Node;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -16,10 +16,10 @@ use stead_agent::{
 };
 use stead_model::NodeName;
 
-/// The node in every test here.
+/// The name of every test node.
 const NAME: &str = "n1";
 
-/// Identities of a node and its client.
+/// TLS identities for a node and its client.
 pub struct Trust {
     node: Identity,
     client: Identity,
@@ -33,7 +33,7 @@ impl Trust {
         Self { node: ca.issue_node(&name, &[], now).unwrap(), client: ca.issue_client("test", now).unwrap() }
     }
 
-    /// The `agent` of a node spec.
+    /// Returns the `agent` section of a node spec.
     pub fn spec(&self) -> String {
         let agent = serde_json::json!({
             "listen": "[::]:8484",
@@ -44,7 +44,7 @@ impl Trust {
         format!(r#""agent":{agent}"#)
     }
 
-    /// A client of a node that booted with it.
+    /// Returns a client for a node that booted with [`Self::spec`].
     pub fn client(&self, node: &mut Node) -> Client {
         let netns = File::open(format!("/proc/{}/ns/net", node.init().as_raw_nonzero())).unwrap();
         let address = "127.0.0.1:8484".parse().unwrap();
@@ -61,7 +61,7 @@ impl Dial for Inside {
     fn dial(&self, address: SocketAddr) -> DialFuture<'_> {
         let netns = Arc::clone(&self.0);
         Box::pin(async move {
-            // A separate thread: the namespace is entered by the thread and left at its end.
+            // Use a dedicated thread, because entering the namespace affects the thread until it exits.
             let dialled = tokio::task::spawn_blocking(move || {
                 std::thread::spawn(move || {
                     move_into_link_name_space(netns.as_fd(), Some(LinkNameSpaceType::Network))?;

@@ -1,4 +1,4 @@
-//! Starts `stead-node` as PID 1 of new namespaces, as the machine supervisor does, on roots made here.
+//! Starts `stead-node` as PID 1 of new namespaces, as the machine supervisor does, on small test roots.
 
 pub mod agent;
 
@@ -21,7 +21,7 @@ use stead_testkit::{
 };
 use tempfile::TempDir;
 
-/// Longest wait for anything.
+/// Timeout for every wait.
 pub const PATIENCE: Duration = wait::SOON;
 
 /// Whether a test cannot run here; reports it as skipped then.
@@ -29,7 +29,7 @@ pub fn skip(test: &str, tools: &[&str]) -> bool {
     lacks_root_or_programs(test, &[&["unshare", "busybox"], tools].concat())
 }
 
-/// A root with only busybox, in two layers.
+/// A two-layer root filesystem that contains only busybox.
 pub struct Layers {
     dir: TempDir,
 }
@@ -56,7 +56,7 @@ impl Layers {
         Self { dir }
     }
 
-    /// Puts a program of this machine into the base layer, with the libraries it is linked to.
+    /// Copies a host binary and its shared libraries into the base layer.
     pub fn with_program(self, program: &str) -> Self {
         let base = self.dir.path().join("base");
         let path = find(program).unwrap();
@@ -74,7 +74,7 @@ impl Layers {
     }
 }
 
-/// A disk of its own.
+/// A loop device backed by a temporary file.
 pub struct Disk {
     pub file: PathBuf,
     pub device: PathBuf,
@@ -83,11 +83,11 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// A blank disk of this many MiB.
+    /// Creates a blank disk of `mib` MiB.
     pub fn blank(mib: u64) -> Self {
         Self::prepared(mib, |_| {})
     }
-    /// A disk whose file is prepared by `work` before it is attached.
+    /// Creates a disk whose backing file `work` modifies before it is attached.
     pub fn prepared(mib: u64, work: impl FnOnce(&Path)) -> Self {
         let dir = Scratch::new("stead-node-disk");
         let file = dir.join("disk");
@@ -98,7 +98,7 @@ impl Disk {
     }
 }
 
-/// Cgroups of one machine, in every hierarchy of this host.
+/// A test machine's cgroups, one in each of the host's hierarchies.
 struct Cgroups(Vec<PathBuf>);
 
 impl Cgroups {
@@ -115,9 +115,9 @@ impl Cgroups {
 
 impl Drop for Cgroups {
     fn drop(&mut self) {
-        // Those below first.
+        // Remove children before their parents.
         for folder in self.0.iter().flat_map(|top| subtree(top).into_iter().rev()) {
-            // The kernel releases ended processes a little later.
+            // A cgroup stays busy for a moment after its processes exit.
             let until = Instant::now() + Duration::from_secs(5);
             while fs::remove_dir(&folder).is_err() && folder.exists() && Instant::now() < until {
                 std::thread::sleep(Duration::from_millis(10));
@@ -136,12 +136,12 @@ pub struct Node {
 }
 
 impl Node {
-    /// Boots a node with this spec (the rest of `{"schema":1,"cluster":"c","name":"n1", …}`).
+    /// Boots a node. `spec` holds the fields that follow `{"schema":1,"cluster":"c","name":"n1", …}`.
     pub fn boot(layers: &Layers, spec: &str, disks: &[(&str, &Disk)]) -> Self {
         Self::boot_in(layers, spec, disks, None)
     }
 
-    /// Boots with one more layer on top.
+    /// Boots with an extra layer on top.
     pub fn boot_over(layers: &Layers, over: &Path, spec: &str) -> Self {
         let mut paths = layers.paths();
         paths.push(over.to_owned());
@@ -163,7 +163,7 @@ impl Node {
         Self::boot_raw(&layers.paths(), &spec, disks, netns)
     }
 
-    /// Boots with any text as spec and any layers.
+    /// Boots with arbitrary spec text and layers.
     pub fn boot_raw(layers: &[PathBuf], spec: &str, disks: &[(&str, &Disk)], netns: Option<&str>) -> Self {
         let devices: Vec<(&str, &Path)> = disks.iter().map(|(s, d)| (*s, d.device.as_path())).collect();
         Self::boot_devices(layers, spec, &devices, netns)
@@ -209,7 +209,7 @@ impl Node {
         fs::read_to_string(&self.console).unwrap_or_default()
     }
 
-    /// Waits until the console has this text.
+    /// Waits until the console contains `text`.
     pub fn wait_for(&self, text: &str) {
         self.wait_until(text, || self.console().contains(text));
     }
@@ -217,12 +217,12 @@ impl Node {
     pub fn wait_until(&self, what: &str, mut holds: impl FnMut() -> bool) {
         let until = Instant::now() + PATIENCE;
         while !holds() {
-            assert!(Instant::now() < until, "{what} did not come; console:\n{}", self.console());
+            assert!(Instant::now() < until, "timed out waiting for {what}; console:\n{}", self.console());
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Process id of the node's init, here.
+    /// Returns the host PID of the node's init.
     pub fn init(&mut self) -> Pid {
         if let Some(pid) = self.init {
             return pid;
@@ -235,7 +235,7 @@ impl Node {
         pid
     }
 
-    /// A path of the node, from here.
+    /// Returns the host path of a path inside the node.
     pub fn path(&mut self, path: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/root{path}", self.init().as_raw_nonzero()))
     }
@@ -244,7 +244,7 @@ impl Node {
         fs::read_to_string(self.path(path)).unwrap_or_default()
     }
 
-    /// Log of a service.
+    /// Reads a service's log.
     pub fn log(&mut self, service: &str) -> String {
         self.read(&format!("/var/log/stead/{service}.log"))
     }
@@ -253,19 +253,19 @@ impl Node {
         kill_process(self.init(), signal).unwrap();
     }
 
-    /// Waits for its end. Init's death by a signal is passed on by unshare(1).
+    /// Waits for the node to exit. unshare(1) forwards the signal that killed init.
     pub fn wait(mut self) -> (ExitStatus, String) {
         let until = Instant::now() + PATIENCE;
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return (status, self.console());
             }
-            assert!(Instant::now() < until, "the node does not end; console:\n{}", self.console());
+            assert!(Instant::now() < until, "the node did not exit; console:\n{}", self.console());
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 
-    /// Stops it and expects it to power off.
+    /// Stops the node and asserts that it powers off.
     pub fn shut_down(mut self) -> String {
         self.signal(Signal::TERM);
         let (status, console) = self.wait();
@@ -276,7 +276,7 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // unshare --kill-child takes the node with it.
+        // With `--kill-child`, killing unshare also kills the node.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if let Some(pid) = self.init {

@@ -1,5 +1,5 @@
-//! Real engines in bare namespaces for tests: a Debian tree made once, nodes on a bridge of their own network
-//! namespace, the engine manager beside each engine.
+//! Runs real engines in plain namespaces. Nodes share a cached Debian tree and a private bridge, and each runs the
+//! engine manager next to its daemon.
 
 use serde_json::Value;
 use std::{
@@ -45,7 +45,7 @@ impl Kind {
             }
         }
     }
-    /// A script that restarts the daemon when it ends, as the node's supervisor does.
+    /// Returns a script that restarts the daemon whenever it exits, like the node's supervisor.
     fn supervised(self) -> &'static str {
         match self {
             Self::Incus => {
@@ -58,7 +58,7 @@ impl Kind {
     }
 }
 
-/// The tree, made if it does not exist; or the reason why it cannot be.
+/// Returns the engine's Debian tree, building it on first use.
 pub fn tree(kind: Kind) -> Result<PathBuf, String> {
     if !rustix::process::geteuid().is_root() {
         return Err("needs root".into());
@@ -70,7 +70,7 @@ pub fn tree(kind: Kind) -> Result<PathBuf, String> {
         return Ok(tree);
     }
     fs::create_dir_all(&roots).map_err(|e| e.to_string())?;
-    // Tests run at the same time: one makes the tree, the others wait for it.
+    // Tests run concurrently, so one builds the tree while the others wait.
     let lock = fs::File::create(roots.join(format!("{}.lock", kind.name()))).map_err(|e| e.to_string())?;
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).map_err(|e| e.to_string())?;
     if tree.is_dir() {
@@ -90,7 +90,7 @@ pub fn tree(kind: Kind) -> Result<PathBuf, String> {
     Ok(tree)
 }
 
-/// A bridge in its own network namespace, and a scratch directory, from which nodes derive their names.
+/// A bridge in its own network namespace, plus a scratch directory for the nodes' state.
 pub struct Lan {
     pub id: String,
     scratch: tempfile::TempDir,
@@ -105,11 +105,11 @@ impl Lan {
         run("ip", &["-n", &id, "link", "set", "br0", "up"]);
         Self { id, scratch: tempfile::tempdir_in("/var/tmp").unwrap() }
     }
-    /// A node, powered on, whose engine's state outlives it.
+    /// Starts a node whose engine state survives power cycles.
     pub fn node(&self, kind: Kind, number: u8, extra: Value) -> Node {
         self.make_node(kind, number, extra, None)
     }
-    /// A node with a disk of serial `pool`.
+    /// Starts a node with a disk whose serial is `pool`.
     pub fn node_with_disk(&self, kind: Kind, number: u8, disk: &Disk) -> Node {
         self.make_node(kind, number, Value::Null, Some(disk.device().to_owned()))
     }
@@ -134,7 +134,7 @@ impl Lan {
         node.power_on();
         node
     }
-    /// A blank disk of 1 GiB.
+    /// Creates a blank 1 GiB disk.
     pub fn disk(&self, number: u8) -> Disk {
         Disk(LoopDisk::blank(&self.scratch.path().join(format!("disk{number}")), 1024))
     }
@@ -146,20 +146,20 @@ impl Drop for Lan {
     }
 }
 
-/// A disk of a node, which outlives it.
+/// A disk that survives its node's power cycles.
 pub struct Disk(LoopDisk);
 
 impl Disk {
     pub fn device(&self) -> &Path {
         &self.0.device
     }
-    /// Makes it blank again; only while no node uses it.
+    /// Wipes the disk. No node may be using it.
     pub fn clear(&self) {
         run("blkdiscard", &["-f", "-z", &self.device().display().to_string()]);
     }
 }
 
-/// One node: namespaces with an engine and the manager.
+/// A set of namespaces that runs an engine and the manager.
 pub struct Node {
     kind: Kind,
     number: u8,
@@ -225,7 +225,7 @@ impl Node {
         self.init = wait::answer(wait::SOON, "the node's init", || {
             fs::read_to_string(&children).ok()?.split_whitespace().next()?.parse().ok()
         });
-        // The script has ended with exec; before that, its root is this machine's.
+        // Wait for the script's final exec. Until then the process still has the host's root.
         let root = self.root();
         wait::answer(wait::SOON, "the node's root", || {
             let argv = fs::read(format!("/proc/{}/cmdline", self.init)).ok()?;
@@ -237,12 +237,12 @@ impl Node {
             run("cp", &["-a", &device.display().to_string(), &root.join("dev").display().to_string()]);
             std::os::unix::fs::symlink(device, root.join("dev/disk/by-serial/pool")).unwrap();
         }
-        // As in a node, the manager runs before the engine's service is started.
+        // As on a real node, the manager starts before the engine's daemon.
         self.drive();
         self.tell("status").unwrap();
         fs::write(self.root().join("run/go"), "").unwrap();
     }
-    /// Deletes the engine's state; only while the node is off.
+    /// Deletes the engine's state. The node must be off.
     pub fn forget(&self) {
         fs::remove_dir_all(&self.state).unwrap();
         fs::create_dir_all(&self.state).unwrap();
@@ -260,7 +260,7 @@ impl Node {
         let built = exe.parent().and_then(Path::parent).unwrap().join("examples/engine-driver");
         let copy = self.root().join("run/engine-driver");
         if !copy.exists() {
-            // `cargo test -p stead-node` builds it; with `--test it` alone add `--examples`.
+            // `cargo test -p stead-node` builds the example. With `--test it`, also pass `--examples`.
             fs::copy(&built, &copy).unwrap_or_else(|e| panic!("{}: {e}: add --examples", built.display()));
         }
         let mut spec = serde_json::json!({
@@ -283,17 +283,17 @@ impl Node {
         let (stdin, stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
         self.driver = Some((child, stdin, BufReader::new(stdout)));
     }
-    /// Sends a line without waiting for the answer.
+    /// Sends a command without waiting for the response.
     pub fn begin(&mut self, line: &str) {
         let (_, stdin, _) = self.driver.as_mut().unwrap();
         writeln!(stdin, "{line}").unwrap();
     }
-    /// The answer to the oldest line not answered yet.
+    /// Reads the response to the oldest pending command.
     pub fn answer(&mut self) -> Result<Value, String> {
         let (_, _, stdout) = self.driver.as_mut().unwrap();
         let mut text = String::new();
         stdout.read_line(&mut text).unwrap();
-        let mut value: Value = serde_json::from_str(&text).map_err(|e| format!("driver is gone: {e}"))?;
+        let mut value: Value = serde_json::from_str(&text).map_err(|e| format!("the driver has exited: {e}"))?;
         match value.get("error") {
             Some(e) => Err(e.as_str().unwrap_or_default().to_owned()),
             None => Ok(value["ok"].take()),
@@ -317,9 +317,9 @@ impl Node {
             assert_ne!(last["state"], "failed", "{}: {last}", self.name());
             std::thread::sleep(Duration::from_millis(5));
         }
-        panic!("{} is not {state} after {patience:?} but {last}", self.name());
+        panic!("{} did not become {state} within {patience:?}; last status: {last}", self.name());
     }
-    /// A program in the node.
+    /// Builds a command that runs inside the node.
     fn inside(&self, argv: &[&str]) -> Command {
         let target = self.init.to_string();
         let mut command = Command::new("nsenter");
@@ -328,7 +328,7 @@ impl Node {
             .args(argv);
         command
     }
-    /// A program in the node, to its end.
+    /// Runs a command inside the node to completion.
     pub fn exec(&self, argv: &[&str]) -> Result<String, String> {
         let out = self.inside(argv).output().unwrap();
         if out.status.success() {
@@ -337,7 +337,7 @@ impl Node {
             Err(String::from_utf8_lossy(&out.stderr).into_owned())
         }
     }
-    /// The stock client in the node.
+    /// Runs the stock `incus` or `lxc` client inside the node.
     pub fn client(&self, arguments: &[&str]) -> Result<String, String> {
         let program = match self.kind {
             Kind::Incus => "incus",
@@ -345,7 +345,7 @@ impl Node {
         };
         self.exec(&[&["env", "HOME=/root", program], arguments].concat())
     }
-    /// Members as the engine's own client lists them: name, and `ONLINE` or the like.
+    /// Returns each member's name and status, as the stock client lists them.
     pub fn members(&self) -> Vec<(String, String)> {
         let text = self.client(&["query", "/1.0/cluster/members?recursion=1"]).unwrap();
         let list: Value = serde_json::from_str(&text).unwrap();
@@ -370,7 +370,7 @@ impl Node {
             let _ = child.wait();
         }
         let _ = Command::new("ip").args(["netns", "delete", &self.netns]).status();
-        // The port disappears with its peer, a moment after the namespace.
+        // The veth port only disappears a moment after the namespace, so delete it now.
         let port = format!("port{}", self.number);
         let _ = Command::new("ip").args(["-n", &self.lan, "link", "delete", &port]).output();
     }

@@ -1,4 +1,4 @@
-//! The steps against memory pressure, each on the kernel or on the engine. Chooses nothing: `plan` does.
+//! Carries out the steps that relieve memory pressure. They are chosen in `plan`.
 
 use super::{gauge::value_of, plan::Id};
 use std::{fs, io, path::Path, time::Duration};
@@ -10,17 +10,15 @@ use stead_incus::{
 use stead_model::instance::STOPPED;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-/// An instance has this long to shut down before it is killed: memory is short meanwhile.
+/// Grace period before a stopping instance is killed. It is short because the node is low on memory meanwhile.
 const GRACE: Duration = Duration::from_secs(5);
-/// An instance has this long to start.
+/// Timeout for starting an instance.
 const START_PATIENCE: Duration = Duration::from_secs(30);
-/// Begin of the names that both engines give to the cgroups of containers, without their monitors.
+/// Prefix of a container's cgroup in both engines. Monitor processes are in separate cgroups.
 const CONTAINER: &str = "lxc.payload.";
 
-/// Reclaims the page cache that containers have not used lately. Returns whether this kernel can. Blocks.
-///
-/// # Errors
-/// The cgroups cannot be read.
+/// Reclaims the inactive page cache of all containers. Returns `false` if the kernel does not support it. Blocks on
+/// I/O.
 pub fn reclaim(cgroups: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(cgroups)? {
         let cgroup = entry?.path();
@@ -31,55 +29,43 @@ pub fn reclaim(cgroups: &Path) -> io::Result<bool> {
         let stat = fs::read_to_string(cgroup.join("memory.stat")).unwrap_or_default();
         let cold = value_of(&stat, "inactive_file ").unwrap_or(0);
         match fs::write(cgroup.join("memory.reclaim"), cold.to_string()) {
-            // Since Linux 5.19, and only with the memory controller.
+            // `memory.reclaim` requires Linux 5.19 and the memory controller.
             Err(e) if e.kind() == io::ErrorKind::NotFound && cgroup.exists() => return Ok(false),
-            // The kernel says so when it found less than that.
+            // Ignore other errors: the kernel returns one if it reclaims less than requested.
             _ => {}
         }
     }
     Ok(true)
 }
 
-/// Stops an instance, by force if it takes too long. Returns whether it took force.
-///
-/// # Errors
-/// The engine cannot stop it.
+/// Stops an instance, killing it after the grace period. Returns whether it had to be killed.
 pub async fn stop(client: &Client, id: &Id) -> Result<bool, Error> {
     let set = |action| client.set_instance_state(&id.project, &id.name, action, GRACE);
     if set(StateAction::Stop).await.is_ok() {
         return Ok(false);
     }
     let Err(refused) = set(StateAction::Kill).await else { return Ok(true) };
-    // It may have ended by itself in between.
+    // The instance may have stopped on its own in the meantime.
     match client.instance_state(&id.project, &id.name).await {
         Ok(state) if state.status.starts_with("Stop") => Ok(false),
         _ => Err(refused),
     }
 }
 
-/// Writes into the settings of an instance why it does not run.
-///
-/// # Errors
-/// The engine's.
+/// Records in the instance's config that it was stopped because of memory pressure.
 pub async fn mark(client: &Client, id: &Id, now: OffsetDateTime) -> Result<(), Error> {
     let now = now.replace_nanosecond(0).unwrap_or(now).format(&Rfc3339).unwrap_or_default();
     let why = Config::from([(STOPPED.to_owned(), format!("memory pressure, {now}"))]);
     client.patch_instance(&id.project, &id.name, &why, &Devices::new()).await
 }
 
-/// Moves a running instance with its processes.
-///
-/// # Errors
-/// The engine's; it still runs here.
+/// Live-migrates an instance. On failure it keeps running on this member.
 pub async fn move_live(client: &Client, id: &Id, to: &str) -> Result<(), Error> {
     let live = Move { live: true, ..Move::to(to) };
     client.move_instance(&id.project, &id.name, &live).await.map(drop)
 }
 
-/// Moves a stopped instance and starts it there. If it does not start, it comes back.
-///
-/// # Errors
-/// The engine's; it stays stopped.
+/// Moves a stopped instance and starts it on `to`. If it does not start, it is moved back and stays stopped.
 pub async fn move_stopped(client: &Client, id: &Id, to: &str) -> Result<(), Error> {
     let Id { project, name } = id;
     let from = client.instance(project, name).await?.value.location;

@@ -1,6 +1,6 @@
-//! From the engine's answers to what the plan chooses from: which instances may be stopped, in which order, and where they may go.
+//! Determines which instances may be stopped under memory pressure, in what order, and where each may be moved.
 //!
-//! Pure. A move has no operator who could help when it fails, so that an instance stays wherever a rule is in doubt.
+//! These moves run unattended, so an instance is not moved if any placement rule is in doubt.
 
 use super::plan::{Candidate, Id};
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use stead_incus::{
 use stead_model::instance::{GROUP, GROUP_MODE, OOM_SKIP, ROLES, protects};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-/// The instances that run on a member, and which of these `others` may have them.
+/// Returns the instances running on `member`, each with the subset of `others` that it may move to.
 pub fn candidates(
     member: &str,
     instances: &[Instance],
@@ -35,21 +35,22 @@ pub fn candidates(
     .collect()
 }
 
-/// Why an instance must not be stopped.
+/// Returns the reason why an instance must not be stopped, if any.
 fn kept(i: &Instance) -> Option<&'static str> {
     if protects(i.setting(OOM_SKIP)) {
-        return Some("has user.oomSkip");
+        return Some("has user.oomSkip set");
     }
-    i.ephemeral.then_some("is ephemeral: a stop would delete it")
+    i.ephemeral.then_some("is ephemeral, so stopping would delete it")
 }
 
-/// The engine's own words for who goes first: when the kernel has to kill (newer versions of Incus), and when the host shuts down.
+/// Returns the stop priority, from the engine's own settings for OOM kills (newer Incus versions) and for host
+/// shutdown.
 fn priority(i: &Instance) -> (i64, i64) {
     let number = |key| i.setting(key).and_then(|v| v.parse().ok()).unwrap_or(0);
     (number("limits.memory.oom_priority"), number("boot.stop.priority"))
 }
 
-/// When it was started. What cannot be read counts as just now.
+/// Returns the start time in Unix seconds. An unparsable time counts as the most recent.
 fn started_s(i: &Instance) -> i64 {
     let state = i.state.as_ref().map(|s| s.started_at.as_str()).filter(|s| !s.is_empty());
     let started = OffsetDateTime::parse(state.unwrap_or(&i.last_used_at), &Rfc3339);

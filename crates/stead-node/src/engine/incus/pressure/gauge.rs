@@ -1,7 +1,7 @@
-//! How much memory is available to this node, and a bell that rings when processes begin to wait for it.
+//! Measures the node's available memory and subscribes to the kernel's memory pressure (PSI) notifications.
 //!
-//! Owns the kernel's files. A machine of its own has its numbers in /proc. A container also has a limit, in a cgroup of version 2
-//! or 1. Version 1 does not say when its processes wait, so that memory is looked at from time to time.
+//! A VM or bare-metal node uses /proc/meminfo. A container is also limited by its cgroup, v2 or v1. cgroup v1 has no
+//! pressure notifications, so callers must also poll.
 
 use crate::readiness::watched;
 use futures_util::future::{pending, select_all};
@@ -13,38 +13,36 @@ use std::{
 use stead_model::{Bytes, pressure::Pressure};
 use tokio::io::{Interest, unix::AsyncFd};
 
-/// Ring when processes have waited for memory for 0.1 s of the last 2 s. Who is not privileged may choose no other window than a
-/// multiple of 2 s.
+/// PSI trigger: notify when processes stall on memory for 0.1 s within 2 s. Unprivileged users may only use windows
+/// that are multiples of 2 s.
 const TRIGGER: &str = "some 100000 2000000";
 
-/// Memory of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
-    /// All of it.
     pub total: Bytes,
-    /// What new processes could have without others being stopped or slowed down.
+    /// Memory that new processes can use without others being killed or throttled.
     pub available: Bytes,
 }
 
 impl Memory {
-    /// Whether less is available than the rules ask for.
+    /// Returns whether less memory is available than the policy requires.
     pub fn is_short(&self, rules: Pressure) -> bool {
         self.available < rules.free
     }
 }
 
-/// The files of one node.
+/// Locations of the kernel files that describe the node's memory.
 #[derive(Debug, Clone)]
 pub struct Gauge {
     proc: PathBuf,
-    /// The node's own cgroup of version 2; a machine's is the root.
+    /// The node's own v2 cgroup, which is the root cgroup if the node has its own kernel.
     cgroup: Option<PathBuf>,
-    /// Its memory's of version 1.
+    /// The node's v1 memory cgroup.
     first: Option<PathBuf>,
 }
 
 impl Gauge {
-    /// With /proc and the folder of cgroups at these places.
+    /// Creates a gauge from the mount points of proc and the cgroup hierarchies.
     pub fn at(proc: &Path, cgroups: &Path) -> Self {
         let folders = [cgroups.to_owned(), cgroups.join("unified")];
         let cgroup = folders.into_iter().find(|folder| folder.join("cgroup.controllers").exists());
@@ -53,15 +51,12 @@ impl Gauge {
         Self { proc: proc.to_owned(), cgroup, first }
     }
 
-    /// Folder of the cgroups of this node's processes, if there are any of version 2.
+    /// Returns the node's v2 cgroup directory, if there is one.
     pub fn cgroup(&self) -> Option<&Path> {
         self.cgroup.as_deref()
     }
 
-    /// Memory at this moment.
-    ///
-    /// # Errors
-    /// /proc cannot be read.
+    /// Reads the current total and available memory.
     pub fn read(&self) -> io::Result<Memory> {
         let text = fs::read_to_string(self.proc.join("meminfo"))?;
         let value = |key: &str| {
@@ -79,7 +74,7 @@ impl Gauge {
         })
     }
 
-    /// The bell. Without it (`None`) the kernel does not tell, and memory must be looked at from time to time.
+    /// Subscribes to pressure notifications. Returns `None` if the kernel provides none.
     pub fn bell(&self) -> Option<Bell> {
         let own = self.cgroup.as_ref().map(|folder| folder.join("memory.pressure"));
         let stalls = own.into_iter().chain([self.proc.join("pressure/memory")]).find_map(|file| {
@@ -87,7 +82,7 @@ impl Gauge {
             rustix::io::write(&file, TRIGGER.as_bytes()).ok()?;
             Some(file)
         });
-        // Changes when the node has reached its limit.
+        // `memory.events` changes when the node reaches its limit.
         let events =
             self.cgroup.as_ref().and_then(|folder| open(&folder.join("memory.events"), OFlags::RDONLY));
         let files = stalls.into_iter().chain(events);
@@ -100,7 +95,8 @@ fn open(path: &Path, flags: OFlags) -> Option<std::os::fd::OwnedFd> {
     rustix::fs::open(path, flags | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).ok()
 }
 
-/// Memory within the limit of a cgroup, if it has one. Of its page cache only what was not used lately counts as available.
+/// Returns the memory within a v2 cgroup's limit, if it has one. Only inactive page cache and reclaimable slab count as
+/// available.
 fn limited(cgroup: &Path) -> Option<Memory> {
     let read = |file: &str| fs::read_to_string(cgroup.join(file)).ok();
     let number = |file: &str| read(file)?.trim().parse::<u64>().ok();
@@ -112,7 +108,7 @@ fn limited(cgroup: &Path) -> Option<Memory> {
     Some(Memory { total: Bytes(limit), available: Bytes(limit.saturating_sub(used)) })
 }
 
-/// The same of a cgroup of version 1, whose limit is a huge number if it has none.
+/// Returns the memory within a v1 cgroup's limit, which is a huge number if unlimited.
 fn limited_by_first(cgroup: &Path) -> Option<Memory> {
     let read = |file: &str| fs::read_to_string(cgroup.join(file)).ok();
     let number = |file: &str| read(file)?.trim().parse::<u64>().ok();
@@ -122,23 +118,23 @@ fn limited_by_first(cgroup: &Path) -> Option<Memory> {
     Some(Memory { total: Bytes(limit), available: Bytes(limit.saturating_sub(used)) })
 }
 
-/// The number after a key at the beginning of a line.
+/// Parses the number that follows `key` at the start of a line.
 pub fn value_of(text: &str, key: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(key))?;
     rest.split_whitespace().next()?.parse().ok()
 }
 
-/// Open files by which the kernel calls.
+/// Open kernel files that signal memory pressure.
 #[derive(Debug)]
 pub struct Bell(Vec<AsyncFd<std::os::fd::OwnedFd>>);
 
 impl Bell {
-    /// Waits until it rings: at most once in 2 s for processes that wait.
+    /// Waits for the next notification. PSI triggers fire at most once per 2 s window.
     pub async fn rings(&self) {
         let calls = self.0.iter().map(|file| Box::pin(file.ready(Interest::PRIORITY)));
         match select_all(calls).await.0 {
             Ok(mut call) => call.clear_ready(),
-            // The runtime ends.
+            // The runtime is shutting down.
             Err(_) => pending().await,
         }
     }
@@ -175,14 +171,14 @@ mod tests {
         assert_eq!(read(), of(Bytes::gib(4), Bytes::gib(2)));
         write("memory.max", &format!("{}\n", 1 << 30));
         assert_eq!(read(), of(Bytes::gib(1), Bytes::mib(224)));
-        // It is slowed down from there on.
+        // `memory.high` counts as a limit, because the kernel throttles above it.
         write("memory.high", &format!("{}\n", 850 << 20));
         assert_eq!(read(), of(Bytes::mib(850), Bytes::mib(50)));
         write("memory.max", &format!("{}\n", 1u64 << 40));
         write("memory.high", "max\n");
         assert_eq!(read(), of(Bytes::gib(4), Bytes::gib(2)));
 
-        // Beside one of version 2 without controllers.
+        // A v1 memory cgroup, next to a v2 hierarchy without the memory controller.
         let first = cgroup.join("memory");
         fs::create_dir(&first).unwrap();
         fs::remove_file(cgroup.join("memory.max")).unwrap();

@@ -1,11 +1,11 @@
-//! Memory pressure: a node whose user asked for it keeps some memory available by a ladder of steps, from the mildest on.
+//! Keeps a configured amount of memory available by escalating through increasingly disruptive steps.
 //!
 //! ```text
-//! less than `free` is available ─> reclaim ─> move an instance, if asked for ─> stop an instance ─> … ─> nothing is left
+//! less than `free` available -> reclaim page cache -> move an instance (if enabled) -> stop an instance -> ...
 //! ```
-//! Each step is taken only if memory is still short after the one before, and is an event in the node's timeline. Observe
-//! ([`gauge`], [`candidates`]) -> plan ([`plan`]) -> act ([`act`]). The kernel reports processes that wait for memory; what fills up
-//! without anybody waiting is found by a look from time to time.
+//! Each step is taken only if memory is still low after the previous one, and is recorded in the node's timeline.
+//! [`gauge`] and [`candidates`] observe, [`plan`] chooses the step, and [`apply`] carries it out. The kernel signals
+//! memory stalls, and polling catches memory that fills up without stalls.
 
 mod act;
 mod candidates;
@@ -27,22 +27,22 @@ use stead_model::{Bytes, agent::EventKind, pressure::Pressure};
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Time between two looks while nobody waits for memory. Reading it takes microseconds.
+/// Poll interval between pressure notifications. Reading the memory takes microseconds.
 const LOOK: Duration = Duration::from_secs(2);
-/// After a step the kernel needs a moment until what was freed counts, and processes until they use it.
+/// Delay after a step, so that the freed memory shows up in the kernel's counters.
 const SETTLE: Duration = Duration::from_secs(1);
-/// Pressure that returns within this time was not relieved: the climb goes on instead of beginning anew.
+/// If pressure returns within this time, escalation continues instead of restarting from the first step.
 const RELIEVED: Duration = Duration::from_secs(30);
-/// Time between two looks at the instances when none could be stopped.
+/// Poll interval when no instance can be stopped.
 const STUCK: Duration = Duration::from_secs(10);
-/// Time limit for a question to the engine, which is slow when its own memory was taken.
+/// Timeout for engine requests. The engine is slow after its own pages have been evicted.
 const ASK: Duration = Duration::from_secs(20);
 
-/// What the engine says of its instances, and the memory of other members.
+/// The local instances, and the available bytes on each other member.
 type Seen = (Vec<Candidate>, BTreeMap<String, u64>);
 
 impl Incus {
-    /// Keeps memory available until the node stops, or returns at once if nobody asked for it.
+    /// Relieves memory pressure until the node stops. Returns immediately if no policy is configured.
     pub(super) async fn keep_memory_free(&self) {
         let Some(rules) = self.spec.pressure else { return };
         let gauge = Gauge::at(Path::new("/proc"), Path::new(cgroups::ROOT));
@@ -50,7 +50,7 @@ impl Incus {
             Ok(memory) if rules.fits(memory.total) => {}
             Ok(memory) => {
                 return self.handle.warn_unmet(format!(
-                    "memory pressure: {} cannot be kept free of {}: nothing is done",
+                    "memory pressure: eviction is disabled because {} cannot be kept free out of a total of {}",
                     mib(rules.free),
                     mib(memory.total)
                 ));
@@ -61,18 +61,18 @@ impl Incus {
         }
         let bell = gauge.bell();
         if bell.is_none() {
-            self.handle.warn("memory pressure: this kernel does not report it: it is looked for every 2 s");
+            self.handle.warn("memory pressure: this kernel has no pressure notifications, so memory is polled every 2 s");
         }
         Ladder { incus: self, rules, gauge, bell, climb: Climb::default(), said: String::new() }
             .watch()
             .await;
     }
 
-    /// The instances of this member, and where they may go if the rules allow that.
+    /// Lists this member's instances and, if moves are enabled, their possible targets.
     async fn look_at_instances(&self, rules: Pressure) -> Result<Seen, IncusError> {
         let server = self.client.fetch::<Server>(&requests::server::get().within(ASK)).await;
-        let member = server.map_err(engine("look at this member"))?.environment.server_name;
-        // How much each uses costs a program for each instance.
+        let member = server.map_err(engine("read this member's server info"))?.environment.server_name;
+        // Only request memory usage if it is needed, because the engine runs a process per instance for it.
         let detail = if rules.moves { Detail::State } else { Detail::Settings };
         let all = requests::instances::list(Scope::AllProjects, detail, None).within(ASK);
         let all: Vec<Instance> = self.client.list(&all).await.map_err(engine("list instances"))?;
@@ -88,7 +88,7 @@ impl Incus {
             projects = self.client.projects().await.map_err(engine("list projects"))?;
             for name in members.iter().map(|m| &m.server_name) {
                 let ask = requests::server::resources(Some(name)).within(super::WATCH_TIMEOUT);
-                // One that does not answer gets nothing.
+                // A member that does not respond is not a move target.
                 if let Ok(Resources { memory, .. }) = self.client.fetch(&ask).await {
                     rooms.insert(name.clone(), memory.total.saturating_sub(memory.used));
                 }
@@ -99,14 +99,14 @@ impl Incus {
     }
 }
 
-/// A node's way up and down the ladder.
+/// The control loop that reacts to memory pressure.
 struct Ladder<'a> {
     incus: &'a Incus,
     rules: Pressure,
     gauge: Gauge,
     bell: Option<Bell>,
     climb: Climb,
-    /// Why nothing could be done, when that was said last.
+    /// The last reported reason why no step could be taken.
     said: String,
 }
 
@@ -133,12 +133,12 @@ impl Ladder<'_> {
         }
     }
 
-    /// Memory, if it is short.
+    /// Returns the current memory if it is low.
     fn short(&self) -> Option<Memory> {
         self.gauge.read().ok().filter(|memory| memory.is_short(self.rules))
     }
 
-    /// Takes the next step, if there is one. Returns when to look again.
+    /// Takes the next step, if there is one. Returns the delay before the next check.
     async fn step(&mut self, before: Memory) -> Duration {
         let seen = match self.climb.needs_instances() {
             true => self.incus.look_at_instances(self.rules).await,
@@ -151,7 +151,7 @@ impl Ladder<'_> {
                 return LOOK;
             }
         };
-        // The engine took its time.
+        // Check again, because querying the engine can be slow.
         let Some(memory) = self.short() else { return Duration::ZERO };
         let facts =
             Facts { rules: self.rules, memory, climb: &self.climb, instances: &instances, rooms: &rooms };
@@ -166,24 +166,24 @@ impl Ladder<'_> {
                 let what = self.take(&step).await;
                 sleep(SETTLE).await;
                 let now = self.gauge.read().map_or_else(|e| e.to_string(), |now| mib(now.available));
-                self.note(memory, &format!("{what}; now {now}"));
+                self.note(memory, &format!("{what}; {now} available now"));
                 Duration::ZERO
             }
         }
     }
 
-    /// Takes a step, and says what was done.
+    /// Carries out a step and returns a description for the timeline.
     async fn take(&self, step: &Step) -> String {
         let client = &self.incus.client;
         match step {
             Step::Reclaim => {
                 let Some(cgroups) = self.gauge.cgroup().map(Path::to_owned) else {
-                    return "nothing can be reclaimed without cgroups of version 2".to_owned();
+                    return "cannot reclaim memory without cgroup v2".to_owned();
                 };
                 match blocking(move || act::reclaim(&cgroups)).await {
-                    Ok(true) => "reclaimed what instances have not used lately".to_owned(),
-                    Ok(false) => "this kernel cannot reclaim memory of instances".to_owned(),
-                    Err(e) => format!("cannot reclaim memory of instances: {e}"),
+                    Ok(true) => "reclaimed the inactive page cache of instances".to_owned(),
+                    Ok(false) => "this kernel cannot reclaim memory from instances".to_owned(),
+                    Err(e) => format!("cannot reclaim memory from instances: {e}"),
                 }
             }
             Step::Move { id, to, live: true } => match act::move_live(client, id, to).await {
@@ -193,7 +193,7 @@ impl Ladder<'_> {
             Step::Move { id, to, live: false } => match act::stop(client, id).await {
                 Ok(_) => {
                     self.begin_move(id.clone(), to.clone());
-                    format!("stopped {id}, which moves to {to}")
+                    format!("stopped {id} to move it to {to}")
                 }
                 Err(e) => format!("cannot stop {id}: {}", chain(&e)),
             },
@@ -203,7 +203,7 @@ impl Ladder<'_> {
                     let how = if by_force { " by force" } else { "" };
                     match marked {
                         Ok(()) => format!("stopped {id}{how}"),
-                        Err(e) => format!("stopped {id}{how}, but cannot write why into it: {}", chain(&e)),
+                        Err(e) => format!("stopped {id}{how}, but cannot record the reason in its config: {}", chain(&e)),
                     }
                 }
                 Err(e) => format!("cannot stop {id}: {}", chain(&e)),
@@ -211,15 +211,16 @@ impl Ladder<'_> {
         }
     }
 
-    /// Moves a stopped instance. Its memory is free already, so that the ladder does not wait for the copy.
+    /// Moves a stopped instance in the background. Its memory is already free, so the controller need not wait for the
+    /// copy.
     fn begin_move(&self, id: Id, to: String) {
         let (client, handle) = (self.incus.client.clone(), self.incus.handle.clone());
         tokio::spawn(async move {
             let said = match act::move_stopped(&client, &id, &to).await {
-                Ok(()) => format!("{id} runs on {to}"),
+                Ok(()) => format!("{id} is now running on {to}"),
                 Err(e) => {
                     let _ = act::mark(&client, &id, OffsetDateTime::now_utc()).await;
-                    format!("{id} cannot run on {to} and stays stopped: {}", chain(&e))
+                    format!("cannot start {id} on {to}, so it stays stopped: {}", chain(&e))
                 }
             };
             handle.note(EventKind::Pressure, format!("memory pressure: {said}"));
@@ -247,8 +248,8 @@ fn nothing_left(instances: &[Candidate]) -> String {
     let kept = instances.iter().filter_map(|i| Some(format!("{} {}", i.id, i.kept?)));
     let kept: Vec<String> = kept.collect();
     match kept.is_empty() {
-        true => "no instance is left that could be stopped".to_owned(),
-        false => format!("no instance is left that may be stopped ({})", kept.join(", ")),
+        true => "no running instances left to stop".to_owned(),
+        false => format!("all remaining instances are protected ({})", kept.join(", ")),
     }
 }
 

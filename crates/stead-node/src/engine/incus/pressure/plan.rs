@@ -1,4 +1,4 @@
-//! Which step comes next against memory pressure. Pure.
+//! Chooses the next step against memory pressure. Has no side effects.
 
 use super::gauge::Memory;
 use std::{
@@ -8,7 +8,7 @@ use std::{
 };
 use stead_model::pressure::Pressure;
 
-/// An instance, by its project and name.
+/// Identifies an instance by project and name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Id {
     pub project: String,
@@ -24,25 +24,25 @@ impl fmt::Display for Id {
     }
 }
 
-/// An instance that runs on this node.
+/// An instance running on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {
     pub id: Id,
-    /// Why it must not be stopped.
+    /// The reason why the instance must not be stopped, if any.
     pub kept: Option<&'static str>,
-    /// The highest is stopped first.
+    /// Instances with a higher priority are stopped first.
     pub priority: (i64, i64),
-    /// When it was started, in seconds since 1970.
+    /// Start time, in Unix seconds.
     pub started_s: i64,
-    /// Memory that it uses, in bytes.
+    /// Memory usage, in bytes.
     pub uses: u64,
-    /// Members that it may be moved to.
+    /// Members that the instance may be moved to.
     pub targets: BTreeSet<String>,
-    /// Whether it runs while it is moved.
+    /// Whether the instance supports live migration.
     pub live: bool,
 }
 
-/// One run of an instance, from its start on.
+/// Identifies one run of an instance by its start time.
 type Run = (Id, i64);
 
 impl Candidate {
@@ -51,29 +51,27 @@ impl Candidate {
     }
 }
 
-/// One step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Take memory from instances that they have not used lately.
+    /// Reclaim the inactive page cache of all instances.
     Reclaim,
     /// Move an instance to another member.
     Move { id: Id, to: String, live: bool },
-    /// Stop an instance.
     Stop { id: Id },
 }
 
-/// What was done since memory was last not short.
+/// The steps taken since memory became low.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Climb {
     reclaimed: bool,
     moved: BTreeSet<Run>,
     stopped: BTreeSet<Run>,
-    /// Memory that members need for instances on their way, in bytes.
+    /// Bytes reserved on each member for instances that are being moved there.
     promised: BTreeMap<String, u64>,
 }
 
 impl Climb {
-    /// Notes a step, whether it succeeds or not: it is not taken again, unless the instance was started again.
+    /// Records a step, whether or not it succeeds. It is not repeated unless the instance is restarted.
     pub fn note(&mut self, step: &Step, instances: &[Candidate]) {
         let of = |id: &Id| instances.iter().find(|i| i.id == *id);
         match step {
@@ -85,36 +83,34 @@ impl Climb {
             Step::Stop { id } => self.stopped.extend(of(id).map(Candidate::run)),
         }
     }
-    /// Whether the engine must be asked for its instances to choose the next step.
+    /// Returns whether choosing the next step requires the list of instances.
     pub fn needs_instances(&self) -> bool {
         self.reclaimed
     }
 }
 
-/// What the next step depends on.
+/// The inputs to [`next`].
 #[derive(Debug, Clone, Copy)]
 pub struct Facts<'a> {
     pub rules: Pressure,
     pub memory: Memory,
     pub climb: &'a Climb,
-    /// See [`Climb::needs_instances`].
+    /// May be empty unless [`Escalation::needs_instances`] is true.
     pub instances: &'a [Candidate],
-    /// Memory available on other members, in bytes; not asked for unless instances may be moved.
+    /// Available bytes on each other member. Empty unless moves are enabled.
     pub rooms: &'a BTreeMap<String, u64>,
 }
 
-/// What to do now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// Nothing: enough memory is available.
+    /// Enough memory is available.
     Rest,
-    /// This step.
     Take(Step),
-    /// Nothing: no step is left.
+    /// Memory is low, but no step is left.
     Stuck,
 }
 
-/// The next step. Each is taken once while the pressure lasts, so that the climb ends.
+/// Chooses the next step. Each step is taken at most once while the pressure lasts, so escalation terminates.
 pub fn next(facts: Facts<'_>) -> Next {
     let Facts { rules, memory, climb, instances, rooms } = facts;
     if !memory.is_short(rules) {
@@ -168,7 +164,7 @@ mod tests {
         }
     }
 
-    /// What a node does whose memory stays short.
+    /// Returns the steps taken on a node whose memory stays low.
     fn climb(rules: Pressure, instances: &[Candidate], rooms: &[(&str, u64)]) -> Vec<String> {
         let rooms = rooms.iter().map(|(member, mib)| ((*member).to_owned(), mib * MIB)).collect();
         let memory = Memory { total: Bytes::gib(1), available: Bytes::mib(1) };
@@ -225,7 +221,7 @@ mod tests {
             candidate("pinned", 4),
         ];
         let moves = Pressure { moves: true, ..Pressure::default() };
-        // 100 MiB and the 64 that stay free fit once on b, twice on c.
+        // Each move needs 100 MiB plus the 64 MiB reserve, which fits once on b and twice on c.
         let rooms = [("b", 170), ("c", 300)];
         let steps = climb(moves, &instances, &rooms);
         let moved = ["reclaim", "one to c", "two to c", "three to b"];
@@ -255,7 +251,7 @@ mod tests {
     }
 
     proptest! {
-        /// A node whose steps free what instances use, or fail.
+        /// Simulates a node on which each step either frees the instance's memory or fails.
         #[test]
         fn a_climb_takes_no_more_steps_than_needed_and_ends(
             found in vec((any_candidate(), any::<bool>()), 0..8),
@@ -286,7 +282,7 @@ mod tests {
                     }
                     Next::Stuck => {
                         prop_assert!(short);
-                        // Nothing is left that could be tried.
+                        // Every unprotected instance has been tried.
                         let tried = |i: &Candidate| taken.contains(&Step::Stop { id: i.id.clone() });
                         prop_assert!(instances.iter().all(|i| i.kept.is_some() || tried(i)));
                         break;
@@ -294,7 +290,7 @@ mod tests {
                     Next::Take(step) => step,
                 };
                 prop_assert!(short, "{step:?} without pressure");
-                prop_assert!(!taken.contains(&step), "{step:?} again");
+                prop_assert!(!taken.contains(&step), "{step:?} was repeated");
                 prop_assert_eq!(taken.is_empty(), step == Step::Reclaim);
                 let gone = match &step {
                     Step::Reclaim => {
@@ -310,14 +306,14 @@ mod tests {
                 };
                 if let Some(id) = gone {
                     let at = world.iter().position(|(i, _)| i.id == *id).unwrap();
-                    prop_assert!(world[at].0.kept.is_none(), "{step:?} of one that must run");
+                    prop_assert!(world[at].0.kept.is_none(), "{step:?} targets a protected instance");
                     let before = |i: &Candidate| (Reverse(i.priority), i.started_s);
                     if matches!(step, Step::Stop { .. }) {
                         let earlier = |i: &Candidate| {
                             i.kept.is_none() && before(i) < before(&world[at].0)
                                 && !taken.contains(&Step::Stop { id: i.id.clone() })
                         };
-                        prop_assert!(!instances.iter().any(earlier), "{step:?} before its turn");
+                        prop_assert!(!instances.iter().any(earlier), "{step:?} is out of order");
                     }
                     if world[at].1 {
                         available += world.remove(at).0.uses;
