@@ -1,1 +1,1 @@
-//! Empty: the package consists of `tests/scriptlet.rs`.
+//! This package has no library code. It exists for `tests/scriptlet.rs`.

@@ -1,5 +1,5 @@
-//! The scriptlet, run in a Starlark interpreter with the functions that a server offers, compared with the results of
-//! `place`. Other tests run it on real servers.
+//! Runs the scriptlet in a Starlark interpreter against a simulated server, and compares its choices with `place`.
+//! Other tests run it on real servers.
 
 #[path = "../../crates/stead-placement/tests/it/common/mod.rs"]
 mod common;
@@ -19,7 +19,7 @@ use stead_placement::{
     snapshot::{InstanceKind, Member, MemberState, Schedulable, Workload},
 };
 
-/// A server's functions and objects in Starlark, with the attributes that Incus gives them.
+/// Generates Starlark definitions of the functions and objects that Incus provides to a scriptlet.
 fn server(s: &Snapshot, new: &Workload, candidates: &[&Member], view: View) -> String {
     let text = |t: &str| serde_json::to_string(t).unwrap();
     let config = |w: &Workload| {
@@ -27,7 +27,7 @@ fn server(s: &Snapshot, new: &Workload, candidates: &[&Member], view: View) -> S
         for (key, value) in &w.settings {
             let _ = write!(config, "{}: {}, ", text(key), text(value));
         }
-        // Half of the amounts in another unit with the same meaning.
+        // Write odd amounts in bytes, to test unit parsing.
         let memory = w.limits.memory_mib.unwrap();
         let memory =
             if memory.is_multiple_of(2) { format!("{memory}MiB") } else { (memory << 20).to_string() };
@@ -93,7 +93,7 @@ fn server(s: &Snapshot, new: &Workload, candidates: &[&Member], view: View) -> S
         out.push_str("INSTANCES = [\n");
         for i in &s.instances {
             let w = &i.workload;
-            // A server keeps this state for what an evacuation stopped.
+            // The server keeps this power state for instances that an evacuation stopped.
             let power = if i.running || i.resumes { "RUNNING" } else { "STOPPED" };
             let _ = writeln!(
                 out,
@@ -128,16 +128,16 @@ fn server(s: &Snapshot, new: &Workload, candidates: &[&Member], view: View) -> S
     out
 }
 
-/// The member that the scriptlet chooses for the instance, or its error.
+/// Runs the scriptlet and returns the member that it chooses, or its error.
 fn run(server: &str, scriptlet: &str) -> Result<String, String> {
     evaluate(&format!(
         "{server}\n{scriptlet}\ninstance_placement(request = REQUEST, candidate_members = CANDIDATES)\nTARGET[0]\n"
     ))
 }
 
-/// The string that is the value of a program's last statement.
+/// Evaluates a Starlark program and returns the string value of its last statement.
 fn evaluate(program: &str) -> Result<String, String> {
-    // The dialect of the specification, without the extensions of some interpreters.
+    // Use the standard dialect, without interpreter-specific extensions.
     let ast = AstModule::parse("placement.star", program.to_owned(), &Dialect::Standard)
         .map_err(|e| e.to_string())?;
     let globals = GlobalsBuilder::extended_by(&[LibraryExtension::StructType]).build();
@@ -148,13 +148,14 @@ fn evaluate(program: &str) -> Result<String, String> {
     })
 }
 
-/// Scales to MiB and whole processors, as in a server's numbers.
+/// Scales CPU amounts to full cores, as a server reports them, and removes constraints that the scriptlet does not
+/// check.
 fn whole(mut s: Snapshot, mut new: Workload) -> (Snapshot, Workload) {
     let cpus = |w: &mut Workload| w.limits.cpu_milli = w.limits.cpu_milli.map(|n| n * 1000);
     s.instances.iter_mut().for_each(|i| cpus(&mut i.workload));
     s.members.iter_mut().for_each(|m| m.cpu_milli *= 1000);
     cpus(&mut new);
-    // The scriptlet ignores these, because the server checks them.
+    // The server checks these itself, so the scriptlet ignores them.
     let plain = |w: &mut Workload| {
         w.networks.clear();
         w.architecture = "x86_64".to_owned();
@@ -166,7 +167,7 @@ fn whole(mut s: Snapshot, mut new: Workload) -> (Snapshot, Workload) {
 }
 
 fn candidates(s: &Snapshot) -> Vec<&Member> {
-    // The server offers members that are online and open to its scheduler.
+    // The server passes only online, schedulable members as candidates.
     s.members.iter().filter(|m| m.state == MemberState::Online && m.schedulable == Schedulable::All).collect()
 }
 
@@ -180,8 +181,7 @@ proptest! {
         let (s, new) = whole(s, new.into_iter().next().unwrap());
         let made = place(&s, &p, std::slice::from_ref(&new)).unwrap();
         let want = made.placed.first().map(|x| x.member.0.clone());
-        // Without the snapshot, members are asked for their sizes; then a shared pool looks like any other, and failure domains
-        // are not known.
+        // Without a snapshot, the scriptlet queries member sizes but cannot see shared pools or failure domains.
         let shared = s
             .members
             .iter()
@@ -189,7 +189,8 @@ proptest! {
         let text = scriptlet::generate(&p, (known || shared).then_some(&s), View::Instances);
         let got = run(&server(&s, &new, &candidates(&s), View::Instances), &text);
         match (&want, &got) {
-            // A numbered instance of a strictly spread group has its own member, if it has room: `place` would accept it too.
+            // A numbered instance in a strictly spread group goes to a fixed member if it fits. `place` must accept
+            // that member too.
             (Some(want), Ok(got)) if want != got => {
                 let others = s.members.iter().map(|m| m.name.clone()).filter(|name| name.0 != *got);
                 let only = Policy { drain: p.drain.iter().cloned().chain(others).collect(), ..p.clone() };
@@ -220,7 +221,7 @@ fn a_failure_says_why_with_numbers() {
     let (s, mut new) = sample();
     let text = scriptlet::generate(&Policy::default(), Some(&s), View::Instances);
     let why = run(&server(&s, &new, &candidates(&s), View::Instances), &text).unwrap_err();
-    // The trace also shows the line of the scriptlet.
+    // Skip the traceback line that quotes the scriptlet's source.
     let said = why
         .lines()
         .find(|l| l.contains("stead:") && !l.contains("fail(\""))
@@ -232,7 +233,7 @@ fn a_failure_says_why_with_numbers() {
     assert_eq!(run(&server(&s, &new, &candidates(&s), View::Instances), &text).unwrap(), "n0");
 }
 
-/// Instances that are created at the same time do not see each other.
+/// The scriptlet cannot see other instances that are being created concurrently.
 #[test]
 fn a_strictly_spread_group_that_is_created_at_once_is_spread() {
     let (mut s, mut new) = sample();
@@ -250,7 +251,7 @@ fn a_strictly_spread_group_that_is_created_at_once_is_spread() {
             run(&server(&s, &new, &candidates(&s), View::Instances), &text).unwrap()
         })
         .collect();
-    // Two that follow each other are in different racks, too.
+    // Consecutive instances also land in different racks.
     assert_eq!(chosen, ["n3", "n0", "n2", "n1"]);
 }
 
@@ -268,8 +269,7 @@ fn a_server_that_shows_no_instances_is_asked_for_what_is_used() {
     assert!(why.contains("it is in the strict group web"), "{why}");
 }
 
-/// A percentage is of the member's memory; processors may be listed by number, or given as a virtual machine's
-/// topology.
+/// A memory percentage is relative to the member's memory. CPUs can be a count, a list or a virtual machine topology.
 #[test]
 fn limits_are_read_as_engines_write_them() {
     let (s, new) = sample();

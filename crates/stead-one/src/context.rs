@@ -1,44 +1,45 @@
-//! The path and name under which this program was called, and what follows from them: the driver, its remotes, its
-//! configuration.
+//! Describes how the binary was invoked, and derives the driver name, the remotes directory and the configuration path
+//! from that.
 //!
-//! A value from the caller; nothing here reads the environment.
+//! The caller fills in a [`Context`]. This module does not read environment variables.
 
 use crate::engine::{self, Driver};
 use std::{fs, path::PathBuf};
 
-/// Context of a script.
+/// The environment in which a driver script runs.
 #[derive(Debug, Clone)]
 pub struct Context {
-    /// The script's path as it was called; `None`: called by hand.
+    /// The path through which the script was invoked, or `None` if the command was run manually.
     pub script_path: Option<PathBuf>,
-    /// This program, which supervises consoles.
+    /// Path of the `stead` binary, which is also run as the console process.
     pub program: PathBuf,
-    /// `/run/stead-one`.
+    /// The runtime directory, normally `/run/stead-one`.
     pub run: PathBuf,
-    /// `/sys`.
+    /// The sysfs mount point, normally `/sys`.
     pub sys: PathBuf,
-    /// The caller of sudo, who makes connections to other hosts.
+    /// The user who invoked sudo. SSH connections to other hosts are made as this user.
     pub user: Option<String>,
-    /// The socket of the ssh agent that OpenNebula forwards, with which those connections are made.
+    /// The socket of the SSH agent that OpenNebula forwards for connections to other hosts.
     pub ssh_agent: Option<PathBuf>,
 }
 
 impl Context {
-    /// The driver that was called.
+    /// Returns the driver that the script belongs to. Defaults to `lxd`.
     pub fn driver(&self) -> Driver {
         self.script_path.as_deref().and_then(engine::remotes).map_or(Driver::Lxd, |(_, driver)| driver)
     }
-    /// OpenNebula's directory on hosts.
+    /// Returns the directory that holds OpenNebula's remote scripts on this host.
     pub fn remotes(&self) -> PathBuf {
         let found = self.script_path.as_deref().and_then(engine::remotes).map(|(remotes, _)| remotes);
         found.unwrap_or_else(|| PathBuf::from("/var/tmp/one"))
     }
-    /// The driver's configuration.
+    /// Returns the path of the driver's configuration file.
     pub fn lxdrc(&self) -> PathBuf {
         self.remotes().join("etc/vmm").join(self.driver().name()).join("lxdrc")
     }
-    /// Whether OpenNebula calls reboot and reset twice: 5.10 to 6.8 do, for drivers named lxd. `VERSION` is in the
-    /// remotes; without it the release is not 5.8.
+    /// Returns true if OpenNebula calls `reboot` and `reset` twice, as 5.10 to 6.8 do for a driver named `lxd`.
+    ///
+    /// The release is read from `VERSION` in the remotes directory. If that file is missing, two calls are assumed.
     pub fn restarts_twice(&self) -> bool {
         let version = fs::read_to_string(self.remotes().join("VERSION")).unwrap_or_default();
         let mut numbers = version.trim().split('.').map(|n| n.parse::<u32>().unwrap_or(0));

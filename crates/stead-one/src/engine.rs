@@ -1,7 +1,7 @@
-//! The engine on this host: where it is, what it offers, and the few requests that several scripts make.
+//! Connects to the local Incus or LXD daemon and wraps the requests that several scripts share.
 //!
-//! Everything here is about one local daemon. In a cluster it acts on the instances of its own member only: the disks of
-//! an instance are mounted on the host of the member that holds it, where no other member sees them.
+//! In a cluster, the driver manages only instances on the local member. An instance's disks are mounted on its own
+//! member's host, so other members cannot access them.
 
 use crate::{
     context::Context,
@@ -26,42 +26,41 @@ use stead_incus::{
     types::{Config, Devices, Instance, OperationStatus},
 };
 
-/// OpenNebula has no notion of projects.
+/// The engine project for all instances. OpenNebula has no equivalent of projects.
 pub const PROJECT: &str = "default";
-/// Time limit for an engine to finish its own work on an instance after a stop or a failed start.
+/// How long to wait for the engine to finish cleaning up an instance after a stop or a failed start.
 const BUSY_PATIENCE: Duration = Duration::from_secs(30);
-/// How long an instance that is to be deleted may still count as running.
+/// How long to retry a delete while the engine still reports the stopped instance as running.
 const ENDING_PATIENCE: Duration = Duration::from_secs(10);
-/// How long to wait for an engine that is starting, or whose cluster elects another leader: when the leader has vanished without
-/// closing its connections, that takes 35 s.
+/// How long to wait for the engine to start or for its cluster to elect a new leader. An election takes 35 s if the old
+/// leader disappears without closing its connections.
 const READY_PATIENCE: Duration = Duration::from_secs(90);
-/// An instance that is not described after this long may be held by a member that is down.
+/// While a request for an instance is pending, check at this interval whether the instance's member is offline.
 const SILENCE: Duration = Duration::from_secs(2);
-/// Pause between two looks while waiting.
 const GLANCE: Duration = Duration::from_millis(100);
-/// Largest log read: it covers one start.
+/// Read limit for an instance's log, which covers a single start.
 const MAX_LOG_BYTES: u64 = 1 << 20;
-/// The first errors name the cause.
+/// How many log errors to report. The first few usually show the cause.
 const MAX_LOG_ERRORS: usize = 5;
 
-/// The driver directory that was called. It determines which engine is tried first.
+/// The driver name under which a script was invoked. It determines which engine's socket is tried first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Driver {
-    /// `vmm/lxd`.
+    /// The scripts in `vmm/lxd`.
     Lxd,
-    /// `vmm/incus`.
+    /// The scripts in `vmm/incus`.
     Incus,
 }
 
 impl Driver {
-    /// Its directory's name, and HYPERVISOR.
+    /// Returns the driver's directory name, which is also the host's HYPERVISOR value.
     pub fn name(self) -> &'static str {
         match self {
             Self::Lxd => "lxd",
             Self::Incus => "incus",
         }
     }
-    /// Sockets, most likely first: its own engine's, then the other's.
+    /// Returns the socket paths to try: first those of the driver's own engine, then those of the other engine.
     pub fn sockets(self) -> impl Iterator<Item = &'static str> {
         let dialects = match self {
             Self::Lxd => [Dialect::Lxd, Dialect::Incus],
@@ -71,110 +70,94 @@ impl Driver {
     }
 }
 
-/// The engine cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    /// A request failed.
     #[error(transparent)]
     Request(#[from] Error),
-    /// No daemon.
-    #[error("no Incus or LXD answers on this host; looked for {}", .0.join(", "))]
+    /// None of the candidate socket paths exists.
+    #[error("no Incus or LXD socket found on this host; tried {}", .0.join(", "))]
     NoSocket(Vec<String>),
-    /// No pool that instances can be made in.
     #[error(
-        "the server has no storage pool with the driver dir, into which the root filesystems of VMs are mounted"
+        "the engine has no storage pool with the dir driver, which is required for mounting a VM's root filesystem"
     )]
     NoPool,
-    /// The pool of the configuration.
-    #[error("storage pool {name:?}, which lxdrc names, has the driver {driver}, not dir")]
+    #[error("storage pool {name:?} (set in lxdrc) uses the {driver} driver, but the dir driver is required")]
     PoolDriver {
-        /// Which.
         name: String,
-        /// Its driver.
         driver: String,
     },
-    /// The pool of the configuration.
-    #[error("the server has no storage pool {0:?}, which lxdrc names")]
+    #[error("storage pool {0:?} (set in lxdrc) not found")]
     UnknownPool(String),
-    /// The document kept with an instance.
-    #[error("the document kept with instance {name} is unusable")]
+    #[error("cannot parse the VM document stored in instance {name}")]
     Kept {
-        /// Which.
         name: InstanceName,
-        /// Why.
         #[source]
         source: DocumentError,
     },
-    /// Its root filesystem could not be prepared.
+    /// The instance's root filesystem could not be prepared for a start.
     #[error(transparent)]
     Disk(#[from] crate::disks::DiskError),
-    /// Deleting it would delete what is mounted into it.
-    #[error("instance {0} is not deleted: its root filesystem is still mounted")]
+    /// Deleting the instance would also delete the contents of the mounted disk.
+    #[error("cannot delete instance {0}: its root filesystem is still mounted")]
     StillMounted(InstanceName),
-    /// Its cluster has lost its majority.
-    #[error("the engine can do nothing now")]
+    #[error("the engine is unavailable")]
     NoQuorum(#[from] NoQuorum),
-    /// It answers no requests: it is starting, or its cluster has lost its majority.
+    /// The engine does not serve requests because it is starting or its cluster has lost quorum.
     #[error(
-        "the engine is not ready: in a cluster it answers only while more than half of the members that keep the cluster's \
-         database are up (`incus admin cluster list-database` or `lxd cluster list-database` lists them)"
+        "the engine is not ready: a clustered engine requires a majority of its database members to be \
+         online (list them with `incus admin cluster list-database` or `lxd cluster list-database`)"
     )]
     NotReady(#[source] Error),
-    /// The member that holds an instance is down.
     #[error(
-        "instance {name} is held by member {member} of the engine's cluster, which is offline: start that member; or, when it \
-         is certain that it does not run any more, remove it from the cluster by force and deploy again"
+        "instance {name} is on cluster member {member}, which is offline: start that member, or, if you \
+         are certain that it is no longer running, force-remove it from the cluster and deploy again"
     )]
     MemberDown {
-        /// Which.
         name: InstanceName,
-        /// The member that holds it.
         member: String,
     },
-    /// Another host holds it; its disks can be mounted only there.
-    #[error("instance {name} is on member {member} of the engine's cluster, not on this host")]
+    /// The instance is on another member, and its disks can only be mounted there.
+    #[error("instance {name} is on cluster member {member}, not on this host")]
     Elsewhere {
-        /// Which.
         name: InstanceName,
-        /// The member that holds it.
         member: String,
     },
 }
 
 impl EngineError {
-    /// Whether the engine refused to shift the owners of a disk. Only the text of the error shows it.
+    /// Returns true if the engine rejected an idmapped mount. There is no error code for this, so the message is
+    /// matched.
     pub fn is_shift_refused(&self) -> bool {
         matches!(self, Self::Request(Error::Operation { .. } | Error::Api { .. }))
             && self.to_string().contains("idmapping abilities")
     }
 }
 
-/// A daemon.
+/// A connection to the local Incus or LXD daemon.
 #[derive(Debug)]
 pub struct Engine {
-    /// Its client.
     pub client: Client,
-    /// Its member's name; absent: not clustered.
+    /// The local cluster member's name, or `None` if the engine is not clustered.
     pub member: Option<String>,
-    /// Where it keeps its state.
+    /// The engine's state directory.
     pub directory: PathBuf,
-    /// Whether it can shift the owners of a mounted filesystem.
+    /// True if the engine supports idmapped mounts, which shift file owners.
     pub shifts: bool,
-    /// An instance has this long to shut down.
+    /// How long an instance may take to shut down cleanly.
     pub shutdown_timeout: Duration,
-    /// The members of its cluster.
+    /// The cluster's members, used to detect a loss of quorum.
     known: Known,
 }
 
-/// File that says until the next boot that the engine cannot shift owners here, whatever it says itself: LXD 5.0 cannot on newer
-/// kernels.
+/// A marker file in the runtime directory. It records, until the next reboot, that idmapped mounts failed although the
+/// engine claims to support them. This happens with LXD 5.0 on newer kernels.
 pub const UNSHIFTED: &str = "unshifted";
 
 impl Engine {
-    /// Finds the daemon and connects to it.
+    /// Finds the daemon's socket and connects to it, waiting for the daemon to become ready.
     ///
     /// # Errors
-    /// [`EngineError::NoSocket`]; [`EngineError::NoQuorum`]; a request's.
+    /// Fails if no socket exists or the engine's cluster has lost quorum.
     pub async fn connect(context: &Context, rc: &Lxdrc) -> Result<Self, EngineError> {
         let driver = context.driver();
         let candidates: Vec<PathBuf> = match &rc.socket {
@@ -189,7 +172,7 @@ impl Engine {
         let text = |pointer: &str| server.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
         let clustered = server.pointer("/environment/server_clustered").and_then(Value::as_bool);
         let directory = match socket.parent() {
-            // Incus puts a second socket there.
+            // Incus also has a socket under /run, which is not in its state directory.
             Some(parent) if !parent.starts_with("/run") => parent.to_owned(),
             _ => PathBuf::from(client.dialect().facts().directory),
         };
@@ -209,7 +192,7 @@ impl Engine {
         })
     }
 
-    /// The answer to a request, unless the cluster loses its majority meanwhile: then it would not be answered for minutes.
+    /// Awaits a request, but fails early if the cluster loses quorum. The request would otherwise hang for minutes.
     async fn answer<T>(
         &self,
         request: impl Future<Output = Result<T, Error>>,
@@ -217,18 +200,15 @@ impl Engine {
         by_majority(async || self.known.probe_patiently().await, request).await
     }
 
-    /// Where the root filesystem of an instance is.
+    /// Returns the host path of an instance's root filesystem.
     pub fn rootfs(&self, pool: &str, name: &InstanceName) -> PathBuf {
         self.directory.join("storage-pools").join(pool).join("containers").join(name.as_str()).join("rootfs")
     }
-    /// Whether an instance is on this host's member.
+    /// Returns true if the instance is on the local member.
     pub fn is_here(&self, instance: &Instance) -> bool {
         self.member.as_ref().is_none_or(|m| *m == instance.location)
     }
-    /// Refuses an instance that another member holds.
-    ///
-    /// # Errors
-    /// [`EngineError::Elsewhere`].
+    /// Fails if the instance is on another cluster member.
     pub fn require_here(&self, instance: &Instance, name: &InstanceName) -> Result<(), EngineError> {
         match self.is_here(instance) {
             true => Ok(()),
@@ -236,10 +216,10 @@ impl Engine {
         }
     }
 
-    /// An instance; `None`: there is none.
+    /// Fetches an instance. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// A request's.
+    /// Fails with [`EngineError::MemberDown`] if the instance is on an offline member.
     pub async fn instance(&self, name: &InstanceName) -> Result<Option<Tagged<Instance>>, EngineError> {
         let deadline = Instant::now() + READY_PATIENCE;
         loop {
@@ -260,14 +240,15 @@ impl Engine {
                 Err(e) if e.is_not_found() => return Ok(None),
                 Err(e) => match self.holder_that_is_down(name).await {
                     Some(member) => return Err(EngineError::MemberDown { name: name.clone(), member }),
-                    // Its member is starting, or failed so recently that the engine has not noticed.
+                    // The instance's member is starting, or has just failed and is not yet marked offline.
                     None if e.is_unready() && Instant::now() < deadline => tokio::time::sleep(GLANCE).await,
                     None => return Err(e.into()),
                 },
             }
         }
     }
-    /// The member that holds an instance, if it is offline. Only lists of instances show that.
+    /// Returns the name of the instance's member if that member is offline. This lists all instances, because fetching
+    /// one does not work while its member is down.
     async fn holder_that_is_down(&self, name: &InstanceName) -> Option<String> {
         self.member.as_ref()?;
         let members = self.client.members().await.ok()?;
@@ -276,17 +257,15 @@ impl Engine {
         let holder = all.into_iter().find(|i| i.name == name.as_str())?.location;
         members.iter().any(|m| m.server_name == holder && m.status == "Offline").then_some(holder)
     }
-    /// Waits until the server has finished its operations on an instance. They outlive a script that was killed, and
-    /// change the instance's state. An operation that takes longer than any script would wait is ignored.
-    ///
-    /// # Errors
-    /// A request's.
+    /// Waits for the engine's running operations on an instance to finish. An operation outlives a killed script and
+    /// can still change the instance's state. Gives up without an error after the shutdown timeout plus
+    /// [`BUSY_TIMEOUT`].
     pub async fn settle(&self, name: &InstanceName) -> Result<(), EngineError> {
         let deadline = Instant::now() + self.shutdown_timeout + BUSY_PATIENCE;
         let path = format!("/1.0/instances/{name}");
         loop {
             let all = self.answer(self.client.operations(Scope::Project(PROJECT))).await??;
-            // Commands in the instance are operations of another class and may run for ever.
+            // Consider only tasks. Exec sessions have a different class and can run indefinitely.
             let is_at_it = |o: &OperationStatus| {
                 let mut paths = o.resources.values().flatten().flatten();
                 o.class == "task"
@@ -299,18 +278,15 @@ impl Engine {
             tokio::time::sleep(GLANCE).await;
         }
     }
-    /// Possible names of another member's host: the member's name, and its address in the cluster.
-    ///
-    /// # Errors
-    /// A request's.
+    /// Returns the host names to try for reaching another member: its member name, then its cluster address.
     pub async fn names_of(&self, member: &str) -> Result<Vec<String>, EngineError> {
         let url = self.client.member(member).await?.value.url;
         Ok(std::iter::once(member.to_owned()).chain(host_of(&url).map(str::to_owned)).collect())
     }
-    /// What the mapping needs to know of the server.
+    /// Collects the server state that is needed to map a VM to an instance, and selects the storage pool.
     ///
     /// # Errors
-    /// A request's; no usable pool.
+    /// Fails if there is no usable `dir` pool.
     pub async fn facts(&self, rc: &Lxdrc, vm: &Vm) -> Result<Facts, EngineError> {
         let profiles = self.answer(self.client.profiles(PROJECT)).await??;
         let pools = self.answer(self.client.storage_pools()).await??;
@@ -346,10 +322,7 @@ impl Engine {
         })
     }
 
-    /// Makes an instance, empty and stopped, on this host's member.
-    ///
-    /// # Errors
-    /// A request's.
+    /// Creates an empty, stopped instance on the local member.
     pub async fn create(&self, wanted: &Wanted) -> Result<(), EngineError> {
         let new = NewInstance {
             name: wanted.name.clone(),
@@ -362,10 +335,7 @@ impl Engine {
         self.answer(self.client.create_instance(PROJECT, self.member.as_deref(), &new)).await??;
         Ok(())
     }
-    /// Starts, stops, …
-    ///
-    /// # Errors
-    /// A request's.
+    /// Starts, stops or otherwise changes the state of an instance, and waits for the change to finish.
     pub async fn set_state(&self, name: &InstanceName, action: StateAction) -> Result<(), EngineError> {
         if action == StateAction::Start {
             self.brace(name).await?;
@@ -374,10 +344,8 @@ impl Engine {
         self.answer(request).await??;
         Ok(())
     }
-    /// To be called before anything that makes LXD start an instance: see [`crate::disks::brace`].
-    ///
-    /// # Errors
-    /// A request's; it cannot be mounted.
+    /// Protects the root filesystem from being unmounted by LXD. Call this before any request that starts the instance.
+    /// See [`crate::disks::add_guard_mount`].
     pub async fn brace(&self, name: &InstanceName) -> Result<(), EngineError> {
         if self.client.dialect() == Dialect::Lxd {
             let instance = self.client.instance(PROJECT, name.as_str()).await?.value;
@@ -387,26 +355,17 @@ impl Engine {
         }
         Ok(())
     }
-    /// Sets whether monitoring reports an instance.
-    ///
-    /// # Errors
-    /// A request's.
+    /// Sets whether monitoring reports the instance.
     pub async fn show(&self, name: &InstanceName, shown: Shown) -> Result<(), EngineError> {
         self.patch(name, &Config::from([(STATUS_KEY.to_owned(), shown.value().to_owned())])).await
     }
-    /// Changes settings.
-    ///
-    /// # Errors
-    /// A request's.
+    /// Merges `config` into the instance's configuration.
     pub async fn patch(&self, name: &InstanceName, config: &Config) -> Result<(), EngineError> {
         let patch =
             async || self.client.patch_instance(PROJECT, name.as_str(), config, &Devices::new()).await;
         Ok(self.answer(when_free(patch)).await??)
     }
-    /// Changes settings and devices in one request. Concurrent changes by others are kept.
-    ///
-    /// # Errors
-    /// A request's.
+    /// Updates an instance's configuration and devices in one request, preserving concurrent changes by other clients.
     pub async fn change(
         &self,
         name: &InstanceName,
@@ -420,16 +379,16 @@ impl Engine {
         let change = when_free(async || self.client.change_instance(PROJECT, name.as_str(), &changed).await);
         Ok(self.answer(change).await??)
     }
-    /// Deletes a stopped instance of this host, unless something is mounted into it.
+    /// Deletes a stopped local instance.
     ///
     /// # Errors
-    /// A request's; [`EngineError::StillMounted`]; [`EngineError::Elsewhere`].
+    /// Fails if the instance's root filesystem is still mounted, or if the instance is on another member.
     pub async fn delete(&self, instance: &Instance, name: &InstanceName) -> Result<(), EngineError> {
         self.require_here(instance, name)?;
         if root_pool(instance).is_some_and(|pool| crate::disks::is_mounted(&self.rootfs(pool, name))) {
             return Err(EngineError::StillMounted(name.clone()));
         }
-        // An instance that has just ended, or failed to start, counts as running for a moment longer.
+        // The engine briefly reports an instance as running after it stops or fails to start.
         let runs_still =
             |e: &Error| matches!(e, Error::Api { message, .. } if message.ends_with("is running"));
         let deadline = Instant::now() + ENDING_PATIENCE;
@@ -442,7 +401,7 @@ impl Engine {
             }
         }
     }
-    /// The first errors in the log of an instance that did not start.
+    /// Returns the first errors from the LXC log of an instance that failed to start.
     pub async fn start_errors(&self, name: &InstanceName) -> Vec<String> {
         let log = self.client.instance_log(PROJECT, name.as_str(), "lxc.log", MAX_LOG_BYTES).await;
         let Ok(log) = log else { return Vec::new() };
@@ -452,19 +411,19 @@ impl Engine {
     }
 }
 
-/// Waits until the engine reaches its cluster's database, unless the majority that it needs is gone. `memory` is the file that
-/// names the members then.
+/// Waits until the engine can reach the cluster database, and fails early if the cluster has lost quorum. The member
+/// list is cached in the file `cache`, because the engine cannot list members without quorum.
 async fn require_database(client: &Client, fingerprint: String, memory: &Path) -> Result<Known, EngineError> {
     let known = Known::read(memory);
     let members = when_ready(async || client.members().await);
     let members = by_majority(async || known.probe_patiently().await, members).await??;
     let known = Known { fingerprint, members: members.iter().map(KnownMember::of).collect() };
-    // Without it, only the names are missing in the error.
+    // Ignore write errors. The cache only provides member names for a later error message.
     let _ = known.write(memory);
     Ok(known)
 }
 
-/// Repeats a request while the engine is starting or its cluster elects a leader, for at most [`READY_PATIENCE`].
+/// Retries a request for up to [`READY_TIMEOUT`] while the engine is starting or its cluster is electing a leader.
 async fn when_ready<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, EngineError> {
     let deadline = Instant::now() + READY_PATIENCE;
     loop {
@@ -477,8 +436,8 @@ async fn when_ready<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T,
     }
 }
 
-/// Repeats a request while the engine is busy with the instance: shortly after it has reported a stop as done, and
-/// while it cleans up after a failed start. Neither is an operation that could be waited for.
+/// Retries a request while the engine reports the instance as busy. That happens shortly after a stop completes and
+/// during cleanup after a failed start. Neither phase is an operation that a client can wait for.
 async fn when_free<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
     let deadline = Instant::now() + BUSY_PATIENCE;
     loop {
@@ -489,7 +448,7 @@ async fn when_free<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, 
     }
 }
 
-/// The pool of an instance's root.
+/// Returns the storage pool of an instance's root device.
 pub fn root_pool(instance: &Instance) -> Option<&str> {
     let devices = instance.expanded_devices.values().chain(instance.devices.values());
     devices
@@ -498,17 +457,15 @@ pub fn root_pool(instance: &Instance) -> Option<&str> {
         .map(String::as_str)
 }
 
-/// The host of `https://host:port`.
+/// Extracts the host from `https://host:port`.
 fn host_of(url: &str) -> Option<&str> {
     let (host, _) = url.strip_prefix("https://")?.rsplit_once(':')?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
     (!host.is_empty()).then_some(host)
 }
 
-/// The document kept with an instance; `None`: it has none, so OpenNebula did not make it.
-///
-/// # Errors
-/// It is unusable.
+/// Parses the VM document stored in an instance's configuration. Returns `None` if there is none, which means that
+/// OpenNebula did not create the instance.
 pub fn kept_document(instance: &Instance, name: &InstanceName) -> Result<Option<(Vm, String)>, EngineError> {
     let Some(packed) = instance.config.get(DOCUMENT_KEY).filter(|v| !v.is_empty()) else { return Ok(None) };
     let text = base64::engine::general_purpose::STANDARD.decode(packed).ok();
@@ -517,8 +474,10 @@ pub fn kept_document(instance: &Instance, name: &InstanceName) -> Result<Option<
     Ok(Some(read))
 }
 
-/// The remotes and the driver that a script's path shows. Scripts are `<remotes>/vmm/<driver>/<script>`, probes below
-/// `<remotes>/im/<driver>-probes.d`; the client calls them through `<remotes>/im/<driver>.d/..`.
+/// Derives the remotes directory and the driver from a script's path.
+///
+/// Scripts are at `<remotes>/vmm/<driver>/<script>` and probes are under `<remotes>/im/<driver>-probes.d`. OpenNebula's
+/// monitoring client invokes probes through `<remotes>/im/<driver>.d/..`.
 pub fn remotes(script: &Path) -> Option<(PathBuf, Driver)> {
     let mut parts: Vec<&std::ffi::OsStr> = Vec::new();
     for part in script {

@@ -1,5 +1,4 @@
-//! Numbers and names of OpenNebula and the engines, for use in paths and requests. Every value of these types has been
-//! validated.
+//! Validated OpenNebula IDs and engine names. Values of these types are safe to use in paths and requests.
 
 use serde::{Deserialize, Serialize};
 use std::{
@@ -8,21 +7,21 @@ use std::{
     str::FromStr,
 };
 
-/// A malformed text.
+/// A value does not have the expected format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} is {found:?}, not {expected}")]
+#[error("invalid {what} {found:?}: expected {expected}")]
 pub struct IdError {
-    /// The thing that was read.
+    /// The name of the attribute or argument.
     pub what: &'static str,
-    /// Its text, truncated to a line.
+    /// The invalid value, truncated to 80 characters.
     pub found: String,
-    /// The expected form.
+    /// A description of the valid values.
     pub expected: &'static str,
 }
 
 impl IdError {
     pub(crate) fn new(what: &'static str, found: &str, expected: &'static str) -> Self {
-        // Enough to recognise it; a hostile document may have megabytes here.
+        // Truncate the value, since an untrusted document could put megabytes here.
         Self { what, found: found.chars().take(80).collect(), expected }
     }
 }
@@ -38,7 +37,7 @@ macro_rules! number {
             type Err = IdError;
             fn from_str(text: &str) -> Result<Self, IdError> {
                 let error = || IdError::new($what, text, "a number");
-                // u32's own parser accepts a plus sign.
+                // Check the digits first, because u32's parser also accepts a leading plus sign.
                 if text.is_empty() || !text.bytes().all(|b| b.is_ascii_digit()) {
                     return Err(error());
                 }
@@ -54,47 +53,46 @@ macro_rules! number {
 }
 
 number!(
-    /// A VM of OpenNebula.
+    /// An OpenNebula VM ID.
     VmId,
-    "the VM's id"
+    "VM ID"
 );
 number!(
-    /// A disk of a VM.
+    /// A disk ID, unique within its VM.
     DiskId,
     "DISK_ID"
 );
 number!(
-    /// A network interface of a VM.
+    /// A NIC ID, unique within its VM.
     NicId,
     "NIC_ID"
 );
 number!(
-    /// A datastore.
+    /// An OpenNebula datastore ID.
     DatastoreId,
-    "the datastore's id"
+    "datastore ID"
 );
 number!(
-    /// A snapshot of a VM.
+    /// A snapshot ID, unique within its VM.
     SnapshotId,
-    "the snapshot's id"
+    "snapshot ID"
 );
 
-/// Name of an instance, as both engines allow it (a host name of one label), so it is safe in paths and requests.
+/// An instance name that both engines accept: a single DNS label. It is safe to use in paths and requests.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(transparent)]
 pub struct InstanceName(String);
 
 impl InstanceName {
-    /// The name of OpenNebula's VMs: `one-<id>`.
+    /// Returns `one-<id>`, the instance name of an OpenNebula VM.
     pub fn of(vm: VmId) -> Self {
         Self(format!("one-{vm}"))
     }
-    /// The VM with this name. `one-7` is VM 7; `one-07`, `one-7b` and `zone-7` are not VMs.
+    /// Returns the VM ID if the name is exactly `one-<id>`. Names such as `one-07`, `one-7b` and `zone-7` do not match.
     pub fn vm(&self) -> Option<VmId> {
         let vm: VmId = self.0.strip_prefix("one-")?.parse().ok()?;
         (Self::of(vm) == *self).then_some(vm)
     }
-    /// As text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -109,9 +107,9 @@ impl FromStr for InstanceName {
             && bytes[bytes.len() - 1] != b'-';
         if !allowed {
             return Err(IdError::new(
-                "the deploy id",
+                "deploy ID",
                 text,
-                "an instance's name (letters, digits and -, at most 63, a letter first)",
+                "an instance name (up to 63 letters, digits and hyphens, starting with a letter)",
             ));
         }
         Ok(Self(text.to_owned()))
@@ -123,17 +121,16 @@ impl fmt::Display for InstanceName {
     }
 }
 
-/// Name of an instance's snapshot.
+/// The name of an instance snapshot, in the form `snap-<id>`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct SnapshotName(String);
 
 impl SnapshotName {
-    /// The name of a snapshot of OpenNebula.
+    /// Returns the snapshot name for an OpenNebula snapshot ID.
     pub fn of(snapshot: SnapshotId) -> Self {
         Self(format!("snap-{snapshot}"))
     }
-    /// As text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -144,7 +141,7 @@ impl FromStr for SnapshotName {
         let known = text.strip_prefix("snap-").and_then(|n| n.parse().ok()).map(Self::of);
         match known {
             Some(name) if name.0 == text => Ok(name),
-            _ => Err(IdError::new("the snapshot's name", text, "snap-<number>")),
+            _ => Err(IdError::new("snapshot name", text, "snap-<number>")),
         }
     }
 }
@@ -154,12 +151,11 @@ impl fmt::Display for SnapshotName {
     }
 }
 
-/// A host as OpenNebula names it, safe as an argument of `ssh`.
+/// The name or address of an OpenNebula host, validated so that it is safe to pass to `ssh`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostName(String);
 
 impl HostName {
-    /// As text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -173,7 +169,7 @@ impl FromStr for HostName {
         if allowed {
             Ok(Self(text.to_owned()))
         } else {
-            Err(IdError::new("the host", text, "a host's name or address"))
+            Err(IdError::new("host", text, "a host name or IP address"))
         }
     }
 }
@@ -183,13 +179,14 @@ impl fmt::Display for HostName {
     }
 }
 
-/// An absolute path without `..`. Double slashes are usual in OpenNebula and harmless.
+/// Parses an absolute path and rejects `..` components. Double slashes are accepted because OpenNebula often produces
+/// them.
 pub(crate) fn path(what: &'static str, text: &str) -> Result<PathBuf, IdError> {
     let climbs = Path::new(text).components().any(|c| matches!(c, Component::ParentDir));
     if !text.starts_with('/') || climbs || text.chars().any(char::is_control) || text.len() > 4000 {
-        return Err(IdError::new(what, text, "an absolute path without .."));
+        return Err(IdError::new(what, text, "an absolute path without \"..\" components"));
     }
-    // Rebuilt from its components: without `//` and `/./`.
+    // Normalise the path by dropping `//` and `/./`.
     Ok(Path::new(text).components().collect())
 }
 

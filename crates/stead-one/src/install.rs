@@ -1,10 +1,12 @@
-//! Installs the driver's scripts and probes in OpenNebula's remotes, and removes them again.
+//! Installs the driver's scripts and probes into OpenNebula's remotes directory, and uninstalls them.
 //!
-//! OpenNebula copies the remotes to its hosts, following links, so a script is three lines that call this program,
-//! which is installed on the hosts itself. Files that were there before are moved to a directory of their own,
-//! because OpenNebula runs every executable in a directory of probes, and restored by [`uninstall`]. A file that was
-//! changed after the installation is kept. Source of the layouts: `install.sh` of OpenNebula 5.8 to 7.4, which gives
-//! each hypervisor its own copies of what it shares with others.
+//! OpenNebula copies the remotes to its hosts and follows symlinks when it does. Each script is therefore a three-line
+//! stub that runs the `stead` binary installed on the host. Replaced files are moved to a separate backup directory,
+//! because OpenNebula runs every executable in a probe directory, and [`uninstall`] restores them. Files that were
+//! edited after installation are left alone.
+//!
+//! The directory layouts follow `install.sh` from OpenNebula 5.8 to 7.4, which gives each hypervisor its own copy of
+//! the shared files.
 
 mod legacy;
 
@@ -18,69 +20,63 @@ use std::{
 use stead_model::{Failure, FailureKind};
 use stead_os::{PathContext, PathError};
 
-/// In every file of ours; a file without it is somebody else's.
+/// Marks every installed file. Files without this text were not installed by Stead.
 const MARK: &str = "Installed by stead one install";
-/// Directory of the remotes for files that were there before, under their old paths.
+/// The directory in the remotes that holds replaced files under their original relative paths.
 const KEPT: &str = "before-stead";
-/// Hypervisors whose probes are linked to; the first one that has a probe is used. Every release has KVM's.
+/// The hypervisors whose probes can serve as link targets, in order of preference. Every release includes the KVM
+/// probes.
 const REFERENCES: [&str; 3] = ["kvm", "lxc", "qemu"];
 
-/// Where a release has its probes.
+/// The probe directory layout of an OpenNebula release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Layout {
-    /// 5.8 and 5.10: all in `im/<driver>-probes.d`.
+    /// 5.8 and 5.10: all probes are directly in `im/<driver>-probes.d`.
     Flat,
-    /// 5.12 and later: below `im/<driver>-probes.d/{host,vm}/`.
+    /// 5.12 and later: probes are grouped under `im/<driver>-probes.d/{host,vm}/`.
     Grouped,
 }
 
 const LAYOUTS: [Layout; 2] = [Layout::Grouped, Layout::Flat];
 
-/// What was found in the remotes.
+/// The result of inspecting a remotes directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
     layout: Layout,
-    /// The shared files of OpenNebula that were found, each with its path below the remotes.
+    /// The shared OpenNebula files that exist, with their paths relative to the remotes.
     sources: Vec<(Shared, PathBuf)>,
-    /// What is missing or unexpected, and does not prevent the installation.
+    /// Problems that do not prevent installation.
     pub warnings: Vec<String>,
 }
 
-/// One file, link or directory of the installation.
+/// One file, symlink or directory to install. All paths are relative to the remotes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 pub enum Step {
-    /// A script.
+    /// An executable stub.
     Script {
-        /// Below the remotes.
         path: PathBuf,
-        /// Its text.
         text: String,
     },
-    /// A link to a script of OpenNebula, unless the path exists.
+    /// A symlink to one of OpenNebula's scripts. It is skipped if the path already exists.
     Link {
-        /// Below the remotes.
         path: PathBuf,
-        /// Where it leads, below the remotes.
+        /// The link target.
         to: PathBuf,
     },
-    /// An empty directory of probes: OpenNebula's client ends if it is missing.
+    /// An empty probe directory. OpenNebula's monitoring client exits if it is missing.
     Directory {
-        /// Below the remotes.
         path: PathBuf,
     },
-    /// A probe of OpenNebula that ours replaces. With both, every value would be reported twice, and a probe for a
-    /// missing engine would make its whole group fail.
+    /// Moves an OpenNebula probe that Stead replaces to the backup directory. If both ran, every value would be
+    /// reported twice, and the original would fail its probe group on a host without LXD.
     Aside {
-        /// Below the remotes.
         path: PathBuf,
     },
-    /// A configuration; an existing one is kept.
+    /// A configuration file. An existing file is not overwritten.
     Configuration {
-        /// Below the remotes.
         path: PathBuf,
-        /// Its text.
         text: String,
     },
 }
@@ -96,14 +92,14 @@ impl Step {
         }
     }
 
-    /// Whether the file at this step's path was installed by any release, and may be removed.
+    /// Returns true if any Stead release installed the file at this step's path, so that it is safe to remove.
     fn is_installed(&self, remotes: &Path) -> bool {
         let path = remotes.join(self.path());
         match self {
             Self::Script { .. } => fs::read_to_string(&path).is_ok_and(|t| t.contains(MARK)),
-            // A changed configuration is its administrator's.
+            // Keep a configuration file that the administrator has edited.
             Self::Configuration { text, .. } => fs::read_to_string(&path).is_ok_and(|t| t == *text),
-            // So is a link to anything but a file of the same name among OpenNebula's probes.
+            // Keep a symlink unless it points to an OpenNebula probe of the same name.
             Self::Link { .. } => fs::read_link(&path).is_ok_and(|target| {
                 let mut below =
                     target.iter().skip_while(|part| *part == "..").filter_map(|part| part.to_str());
@@ -124,44 +120,38 @@ impl Step {
     }
 }
 
-/// What an installation changed.
+/// A change that [`install`] made.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// This file was installed.
     Installed(PathBuf),
-    /// This file of OpenNebula was moved.
+    /// One of OpenNebula's files was moved to the backup directory.
     SetAside {
-        /// Where it was.
         from: PathBuf,
-        /// Where it is.
         to: PathBuf,
     },
 }
 
-/// The remotes cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
-    /// A file or directory.
     #[error(transparent)]
     File(#[from] PathError),
-    /// Not the remotes of a known release.
+    /// The directory does not match the layout of any known OpenNebula release.
     #[error(
-        "{} is not OpenNebula's remotes: it has neither im/run_monitord_client (5.12 and later) nor im/run_probes (5.8, 5.10)",
+        "{} is not an OpenNebula remotes directory: it contains neither im/run_monitord_client (5.12 and \
+         later) nor im/run_probes (5.8, 5.10)",
         .0.display()
     )]
     NoRemotes(PathBuf),
-    /// Without it the host has no monitoring.
+    /// A shared probe that monitoring requires is missing.
     #[error(
-        "{} has no {file} below im/{{{}}}{suffix}, to which the driver's has to be linked: install the remotes of \
-         OpenNebula's KVM driver (package opennebula) again",
+        "the remotes in {} lack {file}, which the driver links to, in im/{{{}}}{suffix}: reinstall the \
+         remotes of OpenNebula's KVM driver (package opennebula)",
         .remotes.display(), REFERENCES.join(",")
     )]
     Missing {
-        /// The remotes.
         remotes: PathBuf,
-        /// Which file.
         file: &'static str,
-        /// The kind of directory it has to be in.
+        /// The directory name suffix: `-probes.d` or `.d`.
         suffix: &'static str,
     },
 }
@@ -181,36 +171,38 @@ impl Failure for InstallError {
 /// A file that OpenNebula installs once for each hypervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Shared {
-    /// `-probes.d` or `.d`: the directory, after the driver's name.
+    /// The suffix that follows the driver name in the directory name: `-probes.d` or `.d`.
     suffix: &'static str,
-    /// Below it.
+    /// The path relative to that directory.
     file: &'static str,
-    /// Whether each release of the layout has it.
+    /// True if every release with this layout has the file.
     always: bool,
 }
 
 const fn probe(file: &'static str) -> Shared {
     Shared { suffix: "-probes.d", file, always: true }
 }
-/// A probe that only later releases of a layout have.
+/// Describes a probe that exists only in later releases of a layout.
 const fn later(file: &'static str) -> Shared {
     Shared { suffix: "-probes.d", file, always: false }
 }
-/// A file of the client that runs the probes.
+/// Describes a file of the monitoring client, which runs the probes.
 const fn client(file: &'static str) -> Shared {
     Shared { suffix: ".d", file, always: true }
 }
 
 impl Layout {
-    /// The program that OpenNebula starts monitoring with.
+    /// Returns the script that starts monitoring in this layout.
     fn starter(self) -> &'static str {
         match self {
             Self::Flat => "im/run_probes",
             Self::Grouped => "im/run_monitord_client",
         }
     }
-    /// OpenNebula's files for what this driver does not report. The shepherd of 5.12 and later is left out: it ends
-    /// the clients of one hypervisor by a file that nothing writes.
+    /// Returns the OpenNebula files to link for data that this driver does not report itself.
+    ///
+    /// The shepherd script of 5.12 and later is omitted, because it stops a hypervisor's clients based on a file that
+    /// nothing writes.
     fn shared(self) -> &'static [Shared] {
         match self {
             Self::Flat => {
@@ -246,7 +238,7 @@ impl Layout {
             }
         }
     }
-    /// OpenNebula's probes for its LXD driver that ours replace.
+    /// Returns the probes of OpenNebula's LXD driver that Stead replaces.
     fn replaced(self) -> &'static [&'static str] {
         match self {
             Self::Flat => &["architecture.sh", "cpu.sh", "lxd.rb", "name.sh", "profiles.sh"],
@@ -263,14 +255,14 @@ impl Layout {
             ],
         }
     }
-    /// Our probes: file, and words for `stead one run`.
+    /// Returns Stead's probes as pairs of file name and `stead one run` arguments.
     fn own(self) -> Vec<(PathBuf, &'static str)> {
         match self {
             Self::Flat => [
                 ("stead-system.sh", "host-system"),
                 ("stead-usage.sh", "host-usage"),
                 ("stead-remains.sh", "vm-remains"),
-                // All VMs at once, in place of OpenNebula's own probe.
+                // Reports all VMs in one call, replacing OpenNebula's probe of the same name.
                 ("poll.sh", "poll -t"),
             ]
             .map(|(file, probe)| (PathBuf::from(file), probe))
@@ -281,7 +273,8 @@ impl Layout {
             }
         }
     }
-    /// Directories that the client requires: snapshots since 6.0, commands in VMs since 7.4.
+    /// Returns the directories that the monitoring client requires: `vm/snapshot` since 6.0 and `vm/execution` since
+    /// 7.4.
     fn directories(self) -> &'static [&'static str] {
         match self {
             Self::Flat => &[],
@@ -296,11 +289,11 @@ impl Shared {
     }
 }
 
-/// Detects the layout of the remotes, and finds OpenNebula's shared files in them.
+/// Detects the layout of the remotes and locates OpenNebula's shared files.
 ///
 /// # Errors
-/// They belong to no known release, or lack a file that every release has. An existing installation can always be
-/// upgraded: the first release checked neither.
+/// Fails if the layout is unknown or a required file is missing. These checks are relaxed for an existing installation,
+/// because Stead's first release did not make them and must remain upgradable.
 pub fn look(remotes: &Path) -> Result<Found, InstallError> {
     let installed = LAYOUTS.into_iter().find(|layout| {
         let probes = remotes.join("im/lxd-probes.d");
@@ -320,14 +313,14 @@ pub fn look(remotes: &Path) -> Result<Found, InstallError> {
     }
 }
 
-/// Finds OpenNebula's shared files for a given layout. Anything unexpected is only a warning.
+/// Locates OpenNebula's shared files, assuming the given layout. Problems are reported as warnings.
 pub fn look_as(remotes: &Path, layout: Layout) -> Found {
     let mut found = Found { layout, sources: Vec::new(), warnings: Vec::new() };
     if let Some(detected) = detect(remotes).filter(|detected| *detected != layout) {
         let starter = detected.starter();
         found
             .warnings
-            .push(format!("the remotes have {starter}, which does not run probes in the chosen layout"));
+            .push(format!("the remotes contain {starter}, which will not run probes installed in the requested layout"));
     }
     for shared in layout.shared() {
         let name = Path::new(shared.file).file_name().unwrap_or_default();
@@ -337,7 +330,7 @@ pub fn look_as(remotes: &Path, layout: Layout) -> Found {
         match paths.find(|path| remotes.join(path).is_file()) {
             Some(path) => found.sources.push((*shared, path)),
             None if shared.always => {
-                found.warnings.push(format!("OpenNebula's {} was not found, and is not linked", shared.file));
+                found.warnings.push(format!("skipping the link to OpenNebula's {}: file not found", shared.file));
             }
             None => {}
         }
@@ -349,7 +342,7 @@ fn detect(remotes: &Path) -> Option<Layout> {
     LAYOUTS.into_iter().find(|layout| remotes.join(layout.starter()).exists())
 }
 
-/// Everything to install. `program` is the path of this program on the hosts.
+/// Returns the installation steps. `program` is the path of the `stead` binary on the hosts.
 pub fn plan(program: &Path, found: &Found) -> Vec<Step> {
     let layout = found.layout;
     let mut steps = Vec::new();
@@ -368,7 +361,7 @@ pub fn plan(program: &Path, found: &Found) -> Vec<Step> {
         for (shared, to) in &found.sources {
             steps.push(Step::Link { path: shared.below(driver.name()), to: to.clone() });
         }
-        // Without it OpenNebula's probe of PCI devices fails, and with that probe its whole group.
+        // OpenNebula's PCI probe fails without this file, and that fails its entire probe group.
         let path = Path::new("etc/im").join(format!("{}-probes.d", driver.name())).join("pci.conf");
         steps.push(Step::Configuration { path, text: PCI.to_owned() });
         let path = Path::new("etc/vmm").join(driver.name()).join("lxdrc");
@@ -377,22 +370,22 @@ pub fn plan(program: &Path, found: &Found) -> Vec<Step> {
     steps
 }
 
-/// A script: arguments are passed on as they are. The program derives the driver from `$0`.
+/// Returns a script stub that forwards its arguments. The binary derives the driver name from `$0`.
 fn stub(program: &Path, name: &str) -> String {
     format!("#!/bin/sh\n# {MARK}.\nexec {} one run --script \"$0\" {name} \"$@\"\n", word(program))
 }
 
-/// A probe: `run_probes` of 5.8 and the client of later releases pass their own arguments, which are dropped.
+/// Returns a probe stub. It drops the arguments that `run_probes` (5.8) or the monitoring client passes.
 fn probe_stub(program: &Path, words: &str) -> String {
     format!("#!/bin/sh\n# {MARK}.\nexec {} one run --script \"$0\" {words}\n", word(program))
 }
 
-/// A path as a word of the shell.
+/// Quotes a path for the shell.
 fn word(path: &Path) -> String {
     single_quoted(&path.to_string_lossy())
 }
 
-/// The PCI devices reported to OpenNebula: none, as in its own file.
+/// The default `pci.conf`. Like OpenNebula's own default, it reports no PCI devices.
 const PCI: &str = "\
 # Installed by stead one install. As pci.conf of OpenNebula's other drivers: which PCI devices VMs can be given, by lspci's
 # vendor:device:class, and by address or name.
@@ -401,7 +394,7 @@ const PCI: &str = "\
 :device_name: []
 ";
 
-/// The configuration as it is installed.
+/// The default lxdrc. Upgrade and uninstall compare files with this text to detect edits.
 pub const LXDRC: &str = "\
 # Installed by stead one install. Keys are those of OpenNebula's LXD driver, and a few more.
 
@@ -430,10 +423,7 @@ pub const LXDRC: &str = "\
 #:socket: /var/lib/incus/unix.socket
 ";
 
-/// Carries out a plan and returns what it changed. A second run changes nothing.
-///
-/// # Errors
-/// The first file that cannot be written.
+/// Applies the steps and returns the changes. Running it again changes nothing. Stops at the first I/O error.
 pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallError> {
     let mut changed: Vec<Change> = legacy::upgrade(remotes)?.into_iter().map(Change::Installed).collect();
     for step in steps {
@@ -442,7 +432,7 @@ pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallErr
         let done = match step {
             Step::Configuration { text, .. } => {
                 !path.exists() && {
-                    fs::create_dir_all(parent).at("make", parent)?;
+                    fs::create_dir_all(parent).at("create", parent)?;
                     write(&path, text, 0o644)?;
                     true
                 }
@@ -451,7 +441,7 @@ pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallErr
                 let same = fs::read_to_string(&path).is_ok_and(|t| t == *text)
                     && fs::metadata(&path).is_ok_and(|m| m.permissions().mode() & 0o777 == 0o755);
                 !same && {
-                    fs::create_dir_all(parent).at("make", parent)?;
+                    fs::create_dir_all(parent).at("create", parent)?;
                     keep(remotes, step.path())?;
                     write(&path, text, 0o755)?;
                     true
@@ -459,7 +449,7 @@ pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallErr
             }
             Step::Directory { .. } => {
                 !path.is_dir() && {
-                    fs::create_dir_all(&path).at("make", &path)?;
+                    fs::create_dir_all(&path).at("create", &path)?;
                     true
                 }
             }
@@ -471,12 +461,12 @@ pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallErr
             }
             Step::Link { to, .. } => {
                 !path.exists() && {
-                    fs::create_dir_all(parent).at("make", parent)?;
-                    // A dangling link is from a release that had the file elsewhere.
+                    fs::create_dir_all(parent).at("create", parent)?;
+                    // Replace a dangling symlink, which is left over from a release that had the file elsewhere.
                     if path.is_symlink() {
                         fs::remove_file(&path).at("remove", &path)?;
                     }
-                    // Relative, because the remotes are copied as a whole.
+                    // Use a relative link, because OpenNebula copies the remotes to a different path on each host.
                     let up: PathBuf =
                         step.path().parent().into_iter().flat_map(Path::components).map(|_| "..").collect();
                     symlink(up.join(to), &path).at("link", &path)?;
@@ -491,10 +481,8 @@ pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallErr
     Ok(changed)
 }
 
-/// Removes what [`install`] installed, in either layout, and returns what it removed.
-///
-/// # Errors
-/// The first file that cannot be removed.
+/// Removes everything that [`install`] created in either layout, restores the backups, and returns the removed paths.
+/// Stops at the first I/O error.
 pub fn uninstall(remotes: &Path) -> Result<Vec<PathBuf>, InstallError> {
     let mut removed = Vec::new();
     for step in legacy::steps().into_iter().chain(LAYOUTS.into_iter().flat_map(everything)) {
@@ -506,9 +494,9 @@ pub fn uninstall(remotes: &Path) -> Result<Vec<PathBuf>, InstallError> {
         let kept = remotes.join(KEPT).join(step.path());
         if kept.symlink_metadata().is_ok() && path.symlink_metadata().is_err() {
             let parent = path.parent().unwrap_or(remotes);
-            fs::create_dir_all(parent).and_then(|()| fs::rename(&kept, &path)).at("put back", &path)?;
+            fs::create_dir_all(parent).and_then(|()| fs::rename(&kept, &path)).at("restore", &path)?;
         }
-        // Removes the directories that are empty now.
+        // Remove directories that are now empty.
         for emptied in [&path.join("x"), &path, &kept] {
             let mut directory = emptied.parent();
             while let Some(d) = directory.filter(|d| *d != remotes && fs::remove_dir(d).is_ok()) {
@@ -519,13 +507,13 @@ pub fn uninstall(remotes: &Path) -> Result<Vec<PathBuf>, InstallError> {
     Ok(removed)
 }
 
-/// Every step that an installation in this layout can have.
+/// Returns every step that an installation with this layout could contain.
 fn everything(layout: Layout) -> Vec<Step> {
     let sources = layout.shared().iter().map(|s| (*s, s.below(REFERENCES[0]))).collect();
     plan(Path::new("stead"), &Found { layout, sources, warnings: Vec::new() })
 }
 
-/// Moves a file that is not ours out of the way, and returns its new path.
+/// Moves a file to the backup directory, unless Stead installed it. Returns the new path.
 fn keep(remotes: &Path, path: &Path) -> Result<Option<PathBuf>, InstallError> {
     let at = remotes.join(path);
     let ours = fs::read_to_string(&at).is_ok_and(|t| t.contains(MARK));
@@ -534,8 +522,8 @@ fn keep(remotes: &Path, path: &Path) -> Result<Option<PathBuf>, InstallError> {
     }
     let kept = remotes.join(KEPT).join(path);
     let parent = kept.parent().unwrap_or(remotes);
-    fs::create_dir_all(parent).at("make", parent)?;
-    fs::rename(&at, &kept).at("keep", at)?;
+    fs::create_dir_all(parent).at("create", parent)?;
+    fs::rename(&at, &kept).at("back up", at)?;
     Ok(Some(kept))
 }
 
@@ -568,7 +556,7 @@ mod tests {
         found
     }
 
-    /// What OpenNebula runs of a directory of probes: every executable, by name.
+    /// Lists the executables in a probe directory. OpenNebula runs all of them, in name order.
     fn run(probes: &Path) -> Vec<String> {
         let is_run = |path: &String| {
             fs::metadata(probes.join(path)).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0)
@@ -584,7 +572,7 @@ mod tests {
         tree(root).into_iter().map(|p| (p.clone(), fs::read_to_string(root.join(&p)).unwrap())).collect()
     }
 
-    /// The remotes as a release's `install.sh` lays them out: a hypervisor has files, not links.
+    /// Creates a remotes directory the way a release's `install.sh` does, with a real copy of each file per hypervisor.
     fn release(root: &Path, version: &str) -> Layout {
         let (layout, lxd) = match version {
             "5.8" | "5.10" => (Layout::Flat, true),
@@ -626,7 +614,7 @@ mod tests {
             let steps = plan(Path::new("/usr/bin/stead"), &found);
             let changed = install(root, &steps).unwrap();
             assert!(changed.len() > 2 * SCRIPTS.len());
-            // What is set aside is not called installed.
+            // Files that were backed up must not be reported as installed.
             for change in &changed {
                 match change {
                     Change::Installed(path) => assert!(path.exists(), "{version}: {}", path.display()),
@@ -634,9 +622,9 @@ mod tests {
                 }
             }
             let installed = contents(root);
-            assert_eq!(install(root, &steps).unwrap(), Vec::new(), "twice is once");
+            assert_eq!(install(root, &steps).unwrap(), Vec::new(), "a second install must change nothing");
             assert_eq!(contents(root), installed);
-            // Both drivers run the same probes, and no two of them tell the same.
+            // Both drivers run the same probes, and none of OpenNebula's replaced probes remain.
             let probes = run(&root.join("im/lxd-probes.d"));
             assert_eq!(probes, run(&root.join("im/incus-probes.d")), "{version}");
             let shared: Vec<&str> = found.sources.iter().map(|(s, _)| s.file).collect();
@@ -644,24 +632,24 @@ mod tests {
             assert_eq!(ours.len(), layout.own().len(), "{version}: {ours:?}");
             for probe in ours {
                 let text = fs::read_to_string(root.join("im/lxd-probes.d").join(probe)).unwrap();
-                assert!(text.contains(MARK), "{probe} is OpenNebula's");
+                assert!(text.contains(MARK), "{probe} was not installed by Stead");
             }
             assert_eq!(probes.iter().any(|p| p.contains("nfs_automounted")), version == "7.4");
             for driver in ["lxd", "incus"] {
-                assert_eq!(run(&root.join(format!("im/{driver}.d"))).len(), 2, "{version}: the client");
+                assert_eq!(run(&root.join(format!("im/{driver}.d"))).len(), 2, "{version}: the monitoring client must have two files");
                 assert!(root.join(format!("etc/im/{driver}-probes.d/pci.conf")).exists());
                 assert!(root.join(format!("etc/vmm/{driver}/lxdrc")).exists());
                 for wanted in layout.directories() {
                     assert!(root.join(format!("im/{driver}-probes.d")).join(wanted).is_dir(), "{wanted}");
                 }
             }
-            // An upgrade of OpenNebula puts its own back.
+            // Upgrading OpenNebula reinstalls its own scripts.
             if root.join("before-stead/vmm/lxd/deploy").exists() {
                 script(&root.join("vmm/lxd/deploy"), "OpenNebula's, newer");
                 assert_eq!(install(root, &steps).unwrap(), [Change::Installed(root.join("vmm/lxd/deploy"))]);
                 script(&root.join("before-stead/vmm/lxd/deploy"), "OpenNebula's");
             }
-            // A configuration that was changed is its administrator's.
+            // Uninstall keeps a configuration file that was edited.
             fs::write(root.join("etc/vmm/lxd/lxdrc"), ":vnc:\n").unwrap();
             for _ in 0..2 {
                 uninstall(root).unwrap();
@@ -676,13 +664,13 @@ mod tests {
     fn what_cannot_be_linked_is_an_error() {
         let remotes = tempfile::tempdir().unwrap();
         let root = remotes.path();
-        assert!(look(root).unwrap_err().to_string().contains("is not OpenNebula's remotes"));
+        assert!(look(root).unwrap_err().to_string().contains("is not an OpenNebula remotes directory"));
         for version in ["5.8", "7.4"] {
             let remotes = tempfile::tempdir().unwrap();
             let root = remotes.path();
             let layout = release(root, version);
             for shared in layout.shared() {
-                // One hypervisor that has it is enough.
+                // A copy in any one hypervisor's directory is sufficient.
                 fs::remove_file(root.join(shared.below("kvm"))).unwrap_or_default();
                 let other = root.join(shared.below("lxc"));
                 assert_eq!(
@@ -710,7 +698,7 @@ mod tests {
                 script(&root.join("im/common.d").join(file), file);
             }
             let beacon = root.join("im/lxd-probes.d/host/beacon");
-            // The administrator's own link.
+            // A symlink that the administrator created.
             script(&root.join("im/site/version.sh"), "site");
             fs::create_dir_all(beacon.join("../system")).unwrap();
             symlink("../../../site/version.sh", beacon.join("../system/version.sh")).unwrap();
@@ -743,7 +731,7 @@ mod tests {
         # Installed by stead one install.
         exec '/opt/it'\''s/stead' one run --script "$0" deploy "$@"
         "#);
-        // Arguments of a probe are those of whoever runs all probes.
+        // Probe stubs drop the arguments that the monitoring client passes.
         insta::assert_snapshot!(probe_stub(Path::new("/usr/bin/stead"), "poll -t"), @r#"
         #!/bin/sh
         # Installed by stead one install.

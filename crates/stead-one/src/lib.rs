@@ -1,9 +1,14 @@
-//! The OpenNebula driver: the scripts that `one_vmm_exec` and the monitoring probes call on a host, on Incus and LXD.
+//! The OpenNebula driver for Incus and LXD. It implements the scripts that `one_vmm_exec` runs on a host, and the
+//! monitoring probes.
 //!
-//! Owns the scripts' protocol ([`scripts`], [`payload`], [`say`]), OpenNebula's documents ([`document`]) and
-//! configuration ([`lxdrc`]), the mapping to instances ([`instance`]), the disks of a VM on its host ([`disks`]),
-//! monitoring ([`monitor`]), the console and the installation. Does not own the engines' API (`stead-incus`) or the
-//! work of OpenNebula's transfer and network drivers.
+//! - [`scripts`] implements the driver actions, and [`monitor`] collects the data for the probes.
+//! - [`payload`] and [`log`] handle script input and output.
+//! - [`document`] parses VM documents, and [`lxdrc`] parses the configuration.
+//! - [`instance`] translates a VM into an instance, and [`disks`] mounts its disks on the host.
+//! - [`console`] is the VNC server, and [`install`] installs the driver.
+//!
+//! The engine API client is in `stead-incus`. Copying disks and setting up networks is left to OpenNebula's transfer
+//! and network drivers.
 
 pub mod check;
 pub mod console;

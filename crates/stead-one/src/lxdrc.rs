@@ -1,49 +1,48 @@
-//! `etc/vmm/<driver>/lxdrc`: YAML with keys written as Ruby symbols (`:vnc:`).
+//! Parses the driver's configuration, `etc/vmm/<driver>/lxdrc`. It is YAML with keys written as Ruby symbols, such as
+//! `:vnc:`.
 //!
-//! Owns parsing it. An unknown key is reported and otherwise ignored: the file belongs to an administrator, and other
-//! releases of the driver had other keys. A known key with an invalid value is an error.
+//! Unknown keys are reported but otherwise ignored, because other releases of the driver had other keys. An invalid
+//! value for a known key is an error.
 
 use serde_json::{Map, Value};
 use std::path::{Path, PathBuf};
 use stead_model::{Failure, FailureKind};
 
-/// Largest configuration accepted.
 const MAX_BYTES: usize = 1 << 20;
-/// The default command, as in OpenNebula's own file.
+/// The default console command, matching OpenNebula's own lxdrc.
 const VNC_COMMAND: &str = "/bin/login";
-/// As long as OpenNebula's own driver waited.
+/// The default shutdown timeout, matching OpenNebula's own driver.
 const SHUTDOWN_TIMEOUT_S: u32 = 120;
 const FILESYSTEMS: [&str; 3] = ["ext4", "xfs", "btrfs"];
 
 /// The driver's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lxdrc {
-    /// `:vnc:`.
     pub vnc: Vnc,
-    /// `:datastore_location:`: where the datastores are.
+    /// The directory that contains the datastores.
     pub datastore_location: PathBuf,
-    /// `:filesystem:` of volatile disks.
+    /// The default filesystem type for volatile disks.
     pub filesystem: String,
-    /// `:storage_pool:` that instances are made in, of driver `dir`; absent: the profile's, else the first that can.
+    /// The `dir` storage pool for new instances. Defaults to the profile's pool, then to the first `dir` pool.
     pub storage_pool: Option<String>,
-    /// `:socket:` of the engine; absent: the usual places.
+    /// The engine's socket. By default, the standard locations are searched.
     pub socket: Option<PathBuf>,
-    /// `:shutdown_timeout:`: seconds that an instance has to shut down.
+    /// How long an instance may take to shut down, in seconds.
     pub shutdown_timeout_s: u32,
 }
 
-/// `:vnc:`.
+/// The console settings under `:vnc:`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vnc {
-    /// `:command:` that is run in the instance.
+    /// The command that the console runs in the instance.
     pub command: String,
-    /// `:width:` in pixels.
+    /// Screen width in pixels.
     pub width: u16,
-    /// `:height:` in pixels.
+    /// Screen height in pixels.
     pub height: u16,
-    /// `:timeout:`: seconds without a key, after which the command is ended; 0: never.
+    /// The command is stopped after this many seconds without keyboard input. 0 disables the timeout.
     pub timeout_s: u32,
-    /// `:allow_no_password:` on addresses that others can reach.
+    /// Allows consoles without a password on non-loopback addresses.
     pub allow_no_password: bool,
 }
 
@@ -66,57 +65,45 @@ impl Default for Lxdrc {
     }
 }
 
-/// The author of the file can fix it, so all errors are bad input.
+/// All lxdrc errors count as bad input, because the administrator can fix the file.
 impl Failure for LxdrcError {
     fn failure_kind(&self) -> FailureKind {
         FailureKind::BadInput
     }
 }
 
-/// The file cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum LxdrcError {
-    /// Could not be read.
     #[error("cannot read {}", .path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
-    /// Not YAML. The error names line and column.
-    #[error("{file} is not YAML: {message}")]
+    #[error("{file} is not valid YAML: {message}")]
     Yaml {
-        /// The file.
         file: String,
-        /// The parser's message.
+        /// The parser's message, which includes the line and column.
         message: String,
     },
-    /// Longer than any configuration, or not text.
-    #[error("{0} is not a configuration: larger than 1 MiB, or not text")]
+    #[error("cannot load {0}: the file is larger than 1 MiB or is not UTF-8 text")]
     NoText(String),
-    /// A known key has an invalid value.
-    #[error("{file}: :{key}: is {found}, not {expected}")]
+    #[error("{file}: invalid value {found} for :{key}: (expected {expected})")]
     Value {
-        /// The file.
         file: String,
-        /// Path of keys.
+        /// The dotted key path, such as `vnc.width`.
         key: String,
-        /// What it is.
+        /// The invalid value, truncated to 80 characters.
         found: String,
-        /// The expected form.
+        /// A description of the valid values.
         expected: &'static str,
     },
 }
 
-/// Reads the file; a missing file means the defaults.
-///
-/// # Errors
-/// [`LxdrcError`].
+/// Loads the configuration and also returns its unknown keys. A missing file yields the defaults.
 pub fn load(path: &Path) -> Result<(Lxdrc, Vec<String>), LxdrcError> {
     let mut bytes = Vec::new();
-    // One byte more than the limit makes `parse` refuse the file.
+    // Read one byte past the limit so that `parse` can reject an oversized file.
     let read =
         |file| std::io::Read::read_to_end(&mut std::io::Read::take(file, MAX_BYTES as u64 + 1), &mut bytes);
     match std::fs::File::open(path).and_then(read) {
@@ -129,10 +116,7 @@ pub fn load(path: &Path) -> Result<(Lxdrc, Vec<String>), LxdrcError> {
     parse(&name, &text)
 }
 
-/// Parses a configuration; also returns unknown keys, as `vnc.colour`.
-///
-/// # Errors
-/// [`LxdrcError`].
+/// Parses a configuration. Also returns its unknown keys as dotted paths, such as `vnc.colour`.
 pub fn parse(file: &str, text: &str) -> Result<(Lxdrc, Vec<String>), LxdrcError> {
     if text.len() > MAX_BYTES {
         return Err(LxdrcError::NoText(file.to_owned()));
@@ -155,7 +139,7 @@ pub fn parse(file: &str, text: &str) -> Result<(Lxdrc, Vec<String>), LxdrcError>
             }
             "storage_pool" => rc.storage_pool = Some(reader.text(&key, value)?),
             "shutdown_timeout" => {
-                rc.shutdown_timeout_s = reader.number(&key, value, 1, 3600, "seconds, 1 to 3600")?;
+                rc.shutdown_timeout_s = reader.number(&key, value, 1, 3600, "1 to 3600 seconds")?;
             }
             "socket" => rc.socket = Some(reader.path(&key, value)?),
             _ => reader.unknown.push(key),
@@ -179,26 +163,27 @@ impl Reader<'_> {
         LxdrcError::Value { file: self.file.to_owned(), key: key.to_owned(), found, expected }
     }
 
-    /// A map without its keys' leading colons: `:vnc:` in YAML is the key `:vnc`. Plain keys are accepted too.
+    /// Reads a mapping and strips the leading colon from its keys, since YAML parses `:vnc:` as the key `:vnc`. Keys
+    /// without a colon are also accepted.
     fn map(&self, key: &str, value: Value) -> Result<Map<String, Value>, LxdrcError> {
         match value {
             Value::Null => Ok(Map::new()),
             Value::Object(map) => {
                 Ok(map.into_iter().map(|(k, v)| (k.strip_prefix(':').unwrap_or(&k).to_owned(), v)).collect())
             }
-            other => Err(self.error(key, &other, "a map of keys")),
+            other => Err(self.error(key, &other, "a mapping")),
         }
     }
     fn text(&self, key: &str, value: Value) -> Result<String, LxdrcError> {
         match value {
             Value::String(text) if !text.is_empty() => Ok(text),
-            other => Err(self.error(key, &other, "a text")),
+            other => Err(self.error(key, &other, "a non-empty string")),
         }
     }
     fn path(&self, key: &str, value: Value) -> Result<PathBuf, LxdrcError> {
         let text = self.text(key, value)?;
         crate::ids::path("", &text)
-            .map_err(|_| self.error(key, &Value::String(text), "an absolute path without .."))
+            .map_err(|_| self.error(key, &Value::String(text), "an absolute path without \"..\" components"))
     }
     fn number<T: TryFrom<u64>>(
         &self,
@@ -222,11 +207,11 @@ impl Reader<'_> {
             let path = format!("vnc.{key}");
             match key.as_str() {
                 "command" => vnc.command = self.text(&path, value)?,
-                // At most what a frame of 4 bytes a pixel can have within 64 MiB.
-                "width" => vnc.width = self.number(&path, value, 80, 4096, "pixels, 80 to 4096")?,
-                "height" => vnc.height = self.number(&path, value, 80, 4096, "pixels, 80 to 4096")?,
+                // The upper bound keeps a frame within 64 MiB at 4 bytes per pixel.
+                "width" => vnc.width = self.number(&path, value, 80, 4096, "80 to 4096 pixels")?,
+                "height" => vnc.height = self.number(&path, value, 80, 4096, "80 to 4096 pixels")?,
                 "timeout" => {
-                    vnc.timeout_s = self.number(&path, value, 0, u64::from(u32::MAX), "seconds")?;
+                    vnc.timeout_s = self.number(&path, value, 0, u64::from(u32::MAX), "a number of seconds")?;
                 }
                 "allow_no_password" => match value {
                     Value::Bool(flag) => vnc.allow_no_password = flag,
@@ -269,7 +254,7 @@ mod tests {
         insta::assert_snapshot!(told(":datastore_location: ../x\n"), @r#"lxdrc: :datastore_location: is "../x", not an absolute path without .."#);
         insta::assert_snapshot!(told(":filesystem: ntfs\n"), @r#"lxdrc: :filesystem: is "ntfs", not ext4, xfs or btrfs"#);
         insta::assert_snapshot!(told("- a\n"), @r#"lxdrc: :: is ["a"], not a map of keys"#);
-        assert!(told(":vnc: [\n").starts_with("lxdrc is not YAML"));
+        assert!(told(":vnc: [\n").starts_with("lxdrc is not valid YAML"));
     }
 
     proptest! {

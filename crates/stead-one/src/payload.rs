@@ -1,40 +1,32 @@
-//! The document on standard input: raw XML over ssh, or base64 of it when the script is called on the frontend itself.
+//! Reads the VM document from stdin, with a size limit.
 //!
-//! Owns bounded reading and the detection of the two forms. Does not own the meaning of the XML ([`crate::document`]).
+//! The document is raw XML when OpenNebula runs the script over SSH, and base64 when it runs the script on the
+//! frontend. Parsing the XML is left to [`crate::document`].
 
 use base64::Engine as _;
 use std::io::{self, Read};
 
-/// Largest decoded document. A VM's own has a few dozen KiB; context scripts and a long history make it larger, but
-/// OpenNebula keeps each in a database column and in an argument.
+/// Maximum size of a decoded document. A typical one is a few dozen KiB. Context scripts and a long history add to
+/// that, but OpenNebula must fit the document into a database column and a command argument.
 pub const MAX_DOCUMENT_BYTES: usize = 8 << 20;
 
-/// Standard input has no usable document.
 #[derive(Debug, thiserror::Error)]
 pub enum PayloadError {
-    /// It cannot be read.
-    #[error("cannot read the document on stdin")]
+    #[error("cannot read the VM document from stdin")]
     Read(#[source] io::Error),
-    /// It is empty.
-    #[error("there is no document on stdin")]
+    #[error("expected a VM document on stdin, but the input is empty")]
     Empty,
-    /// Longer than [`MAX_DOCUMENT_BYTES`].
-    #[error("the document on stdin is larger than {} MiB", MAX_DOCUMENT_BYTES >> 20)]
+    #[error("the VM document on stdin is larger than {} MiB", MAX_DOCUMENT_BYTES >> 20)]
     TooLarge,
-    /// Neither XML nor base64.
-    #[error("stdin is neither XML nor base64")]
+    #[error("the VM document on stdin is neither XML nor base64")]
     Base64(#[source] base64::DecodeError),
-    /// It is not text.
-    #[error("the document on stdin is not UTF-8")]
+    #[error("the VM document on stdin is not valid UTF-8")]
     NotUtf8,
 }
 
-/// Reads the document, up to its allowed size.
-///
-/// # Errors
-/// [`PayloadError`].
+/// Reads and decodes a document of up to [`MAX_DOCUMENT_BYTES`].
 pub fn read(from: impl Read) -> Result<String, PayloadError> {
-    // Base64 is a third longer and may have line ends.
+    // Allow for base64, which is a third larger and may contain line breaks.
     let limit = MAX_DOCUMENT_BYTES / 2 * 3;
     let mut bytes = Vec::new();
     from.take(limit as u64 + 1).read_to_end(&mut bytes).map_err(PayloadError::Read)?;
@@ -44,10 +36,7 @@ pub fn read(from: impl Read) -> Result<String, PayloadError> {
     decode(bytes)
 }
 
-/// The XML in `bytes`: text that begins with `<` is XML, anything else must be base64 of it.
-///
-/// # Errors
-/// [`PayloadError`].
+/// Returns the XML in `bytes`. Input that starts with `<` is taken as XML, and anything else is decoded as base64.
 pub fn decode(bytes: Vec<u8>) -> Result<String, PayloadError> {
     let xml = match bytes.iter().find(|b| !b.is_ascii_whitespace()) {
         None => return Err(PayloadError::Empty),

@@ -1,4 +1,4 @@
-//! Quoting for the programs that the driver writes input for: shells and sudo.
+//! Quotes text for shell commands and sudoers rules.
 
 use std::path::Path;
 

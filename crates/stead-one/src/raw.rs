@@ -1,34 +1,26 @@
-//! RAW of type `lxd` or `incus`: the inside of a JSON object, merged into the instance's settings last.
+//! Parses a RAW section of type `lxd` or `incus`. Its DATA is a JSON object without the enclosing braces, and it
+//! overrides all other instance settings.
 //!
-//! Parsed strictly: anything but a JSON object of plain values is an error, because it would otherwise be lost
-//! silently.
+//! Parsing is strict: anything other than scalar values is an error, so that a setting is never dropped silently.
 
 use serde_json::{Map, Value};
 use stead_incus::types::Config;
 
-/// RAW cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum RawError {
-    /// It is not the inside of a JSON object.
-    #[error("RAW is not the inside of a JSON object")]
+    #[error("cannot parse RAW: expected comma-separated \"key\": \"value\" pairs in JSON syntax")]
     Json(#[source] serde_json::Error),
-    /// A value is a list, an object or null.
-    #[error("RAW sets {key:?} to {found}, but the engine accepts only text, a number, true or false")]
+    #[error("RAW sets {key:?} to {found}, but the value must be a string, number or boolean")]
     Value {
-        /// Its key.
         key: String,
-        /// Type of the value.
+        /// The JSON type of the value.
         found: &'static str,
     },
-    /// A key is repeated, so its value is ambiguous.
-    #[error("RAW sets {0:?} twice")]
+    #[error("RAW sets {0:?} more than once")]
     Twice(String),
 }
 
-/// Reads RAW's DATA.
-///
-/// # Errors
-/// [`RawError`].
+/// Parses the DATA attribute of a RAW section into instance settings.
 pub fn parse(data: &str) -> Result<Config, RawError> {
     let entries: Entries = serde_json::from_str(&format!("{{{data}}}")).map_err(RawError::Json)?;
     let mut config = Config::new();
@@ -49,7 +41,7 @@ pub fn parse(data: &str) -> Result<Config, RawError> {
     Ok(config)
 }
 
-/// An object's entries as written: a map would drop one of two equal keys.
+/// An object's entries in source order. A map would hide duplicate keys.
 struct Entries(Vec<(String, Value)>);
 
 impl<'de> serde::Deserialize<'de> for Entries {

@@ -1,29 +1,28 @@
-//! A script's output: log lines and failures on stderr, the answer on stdout, the exit code.
+//! Writes a script's log lines and failure message to stderr in the format that OpenNebula parses.
 //!
-//! Lines `INFO: <script>: …`, `ERROR: <script>: …` and `DEBUG: <script>: …` become lines of the VM's log. OpenNebula
-//! 6.2 and later show all of stderr as the text of a failure, 5.8 to 6.0 only the text between two marks, so a
-//! failure is written in both forms.
+//! Lines of the form `INFO: <script>: …`, `ERROR: <script>: …` and `DEBUG: <script>: …` are copied to the VM's log.
+//! OpenNebula 6.2 and later report all of stderr as the failure message, but 5.8 to 6.0 report only the text between
+//! two markers. A failure is therefore written in both forms.
 
 use std::{fmt::Display, io::Write};
 
-/// Before a failure's text.
+/// The marker line before a failure message.
 pub(crate) const FAILURE_BEGINS: &str = "ERROR MESSAGE --8<------";
-/// After it.
+/// The marker line after a failure message.
 pub(crate) const FAILURE_ENDS: &str = "ERROR MESSAGE ------>8--";
-/// Longest line of the log.
+/// Longer log lines are truncated.
 const MAX_LINE_CHARS: usize = 4000;
 
-/// How a script ends. Exit code 42 is never used: to OpenNebula it means that the host lacks the scripts.
+/// A script's exit status. Exit code 42 is never used, because OpenNebula takes it to mean that the scripts are not
+/// installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
-    /// Exit 0.
     Success,
-    /// Exit 1.
     Failure,
 }
 
 impl Ending {
-    /// The process' exit code.
+    /// Returns the process exit code.
     pub fn code(self) -> u8 {
         match self {
             Self::Success => 0,
@@ -32,7 +31,6 @@ impl Ending {
     }
 }
 
-/// Writes a script's log.
 pub struct Log<'a> {
     script: &'static str,
     to: Box<dyn Write + 'a>,
@@ -45,23 +43,21 @@ impl std::fmt::Debug for Log<'_> {
 }
 
 impl<'a> Log<'a> {
-    /// Writes lines of `script` to `to`: stderr, except in tests.
+    /// Creates a log that prefixes each line with `script`. The writer is stderr, except in tests.
     pub fn new(script: &'static str, to: impl Write + 'a) -> Self {
         Self { script, to: Box::new(to) }
     }
-    /// Information for the VM's log.
     pub fn info(&mut self, text: impl Display) {
         self.line("INFO", &text.to_string());
     }
-    /// An error that does not end the script.
+    /// Logs a non-fatal error.
     pub fn error(&mut self, text: impl Display) {
         self.line("ERROR", &text.to_string());
     }
-    /// Details for debugging.
     pub fn debug(&mut self, text: impl Display) {
         self.line("DEBUG", &text.to_string());
     }
-    /// The error that ended the script, with all its causes, in both forms.
+    /// Logs a fatal error and its causes, both as an ERROR line and between the markers.
     pub fn failure(&mut self, error: &(dyn std::error::Error + 'static)) {
         let text = stead_os::chain(error);
         self.line("ERROR", &text);
@@ -70,12 +66,12 @@ impl<'a> Log<'a> {
     }
 
     fn line(&mut self, level: &str, text: &str) {
-        // Nobody can be told that the log cannot be written.
+        // Ignore write errors, since there is nowhere else to report them.
         let _ = writeln!(self.to, "{level}: {}: {}", self.script, one_line(text));
     }
 }
 
-/// Text in one line and without control characters: a document cannot forge lines of the log.
+/// Replaces control characters with spaces and truncates the text, so that a VM document cannot forge log lines.
 fn one_line(text: &str) -> String {
     let line = text.trim_end().chars().map(|c| if c.is_control() { ' ' } else { c });
     line.take(MAX_LINE_CHARS).collect()

@@ -1,6 +1,6 @@
-//! Violations in a placement, whether they can be repaired, and why not, in numbers.
+//! Finds the violations in a placement and explains why each one remains.
 //!
-//! Owns the list of violations and the proofs that need no search. Does not search for repairs.
+//! This includes the proofs of impossibility that need no search. Searching for repairs is left to [`super::repair`].
 
 use crate::{
     plan::{Refusal, Verdict, Violation},
@@ -12,20 +12,20 @@ use crate::{
     why,
 };
 
-/// A violation, by number of instance, member, resource or group.
+/// Identifies a violation by the indices of its instance, member, resource or group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Breach {
-    /// An instance on a member it must leave.
+    /// An instance is on a member that it must leave.
     Misplaced(u32),
-    /// A member that has promised too much of a resource.
+    /// A member is overcommitted on a resource.
     Overload(u32, u32),
-    /// A strict group that is not spread or compact as required.
+    /// A strict group violates its spread or compact mode.
     Group(u32),
-    /// A group that must be spread across failure domains and is not.
+    /// A group that must be spread across failure domains shares one.
     Domains(u32),
 }
 
-/// All violations of a placement, in order.
+/// Returns all violations of a placement, sorted.
 pub fn breaches(state: &State<'_>) -> Vec<Breach> {
     let p = state.p;
     let misplaced =
@@ -45,7 +45,7 @@ pub fn breaches(state: &State<'_>) -> Vec<Breach> {
 }
 
 impl Breach {
-    /// Amount of the violation, for comparing placements.
+    /// Returns the size of the violation, for comparing placements.
     pub fn amount(self, state: &State<'_>) -> u64 {
         match self {
             Self::Misplaced(_) => 1,
@@ -58,7 +58,7 @@ impl Breach {
         }
     }
 
-    /// The violation with the names of the snapshot.
+    /// Converts to the public [`Violation`], which uses names instead of indices.
     pub fn violation(self, state: &State<'_>) -> Violation {
         let p = state.p;
         match self {
@@ -95,7 +95,7 @@ impl Breach {
         }
     }
 
-    /// Why it remains. `proof` is the verdict of an exhaustive search, if there was one.
+    /// Explains why the violation remains. `proof` is the result of the exhaustive search, if one ran.
     pub fn refusal(self, state: &State<'_>, proof: Option<Verdict>) -> Refusal {
         let (verdict, why) = match self.impossible(state) {
             Some(why) => (Verdict::Impossible, why),
@@ -104,7 +104,7 @@ impl Breach {
         Refusal { violation: self.violation(state), verdict, why }
     }
 
-    /// Why it can never be repaired, if that can be proved without a search.
+    /// Returns the reason the violation can never be repaired, if that is provable without a search.
     fn impossible(self, state: &State<'_>) -> Option<String> {
         let p = state.p;
         match self {
@@ -123,7 +123,7 @@ impl Breach {
                 let at = m as usize * p.width() + r as usize;
                 let (resource, certain) = (&p.resources[r as usize], state.levels.certain[at]);
                 if certain > p.usable[at] {
-                    return Some(format!("{} of it cannot be moved away", resource.show(certain)));
+                    return Some(format!("instances that cannot be moved already use {}", resource.show(certain)));
                 }
                 let stuck = stuck(state, m);
                 let kept: u64 = stuck.iter().map(|i| p.demand_of(*i)[r as usize]).sum();
@@ -131,13 +131,13 @@ impl Breach {
                     && certain.saturating_add(kept) > p.usable[at]
                 {
                     return Some(format!(
-                        "{} cannot be moved away: {}",
+                        "{} cannot be moved: {}",
                         p.instances[*largest].workload.id,
                         why::no_room(state, *largest, true)
                     ));
                 }
                 let excess = state.used[at] - p.usable[at];
-                // A member may keep an overload from the beginning, which leaves room on others.
+                // Another member may stay as overloaded as it initially was, so count that as available capacity.
                 let begin = promised_at_the_beginning(p, r);
                 let free: u128 = (0..p.members.len())
                     .filter(|other| *other != m as usize)
@@ -150,7 +150,7 @@ impl Breach {
                 (u128::from(excess) > free).then(|| {
                     let free = u64::try_from(free).unwrap_or(u64::MAX);
                     format!(
-                        "{} must be moved away, but all other members together have only {} free",
+                        "{} must be moved off this member, but the other members have only {} free in total",
                         resource.show(excess),
                         resource.show(free)
                     )
@@ -161,7 +161,7 @@ impl Breach {
         }
     }
 
-    /// The obstacle in the current placement.
+    /// Describes the obstacle in the current placement.
     fn hint(self, state: &State<'_>) -> String {
         match self {
             Self::Misplaced(i) => why::no_room(state, i as usize, false),
@@ -175,9 +175,9 @@ impl Breach {
                     .max_by_key(|(free, other)| (*free, std::cmp::Reverse(*other)));
                 let excess = resource.show(state.used[at] - p.usable[at]);
                 match most {
-                    None => format!("{excess} must be moved away, but no other member accepts instances"),
+                    None => format!("{excess} must be moved off this member, but no other member accepts instances"),
                     Some((free, other)) => format!(
-                        "{excess} must be moved away, but the most that another member has free is {}, on {}",
+                        "{excess} must be moved off this member, but no other member has more than {} free (on {})",
                         resource.show(free),
                         p.members[other].name
                     ),
@@ -191,7 +191,7 @@ impl Breach {
                     .find(|i| group.mode == GroupMode::Compact || state.mates(g, state.at[**i as usize]) > 1);
                 match (group.mode, alone) {
                     (GroupMode::Spread, Some(i)) => why::no_room(state, *i as usize, false),
-                    _ => "no member has room for all its instances".to_owned(),
+                    _ => "no member has enough capacity for the entire group".to_owned(),
                 }
             }
             Self::Domains(g) => {
@@ -207,7 +207,7 @@ impl Breach {
     }
 }
 
-/// Amount of a resource promised on each member at the beginning.
+/// Returns the amount of resource `r` committed on each member in the initial placement.
 fn promised_at_the_beginning(p: &Problem<'_>, r: u32) -> Vec<u64> {
     let mut promised = vec![0; p.members.len()];
     for (i, m) in p.start.iter().enumerate() {
@@ -216,7 +216,7 @@ fn promised_at_the_beginning(p: &Problem<'_>, r: u32) -> Vec<u64> {
     promised
 }
 
-/// Whether a member could hold `demand` if all movable instances were moved away.
+/// Returns true if the member could hold `demand` after all movable instances were moved off it.
 fn fits(state: &State<'_>, m: usize, demand: &[u64]) -> bool {
     let base = m * state.p.width();
     demand.iter().enumerate().all(|(r, d)| {
@@ -224,7 +224,7 @@ fn fits(state: &State<'_>, m: usize, demand: &[u64]) -> bool {
     })
 }
 
-/// Instances that have been on a member from the beginning and could be moved if any other member were large enough.
+/// Returns the movable instances that started on member `m` but are too large for every other member.
 fn stuck(state: &State<'_>, m: u32) -> Vec<usize> {
     let p = state.p;
     (0..p.instances.len())
@@ -236,8 +236,8 @@ fn stuck(state: &State<'_>, m: u32) -> Vec<usize> {
         .collect()
 }
 
-/// The members that an instance can be on: those that may accept it, the one it is on, and the one it was on at the beginning,
-/// which it need not have left.
+/// Returns the members on which an instance can end up: its eligible members, its current member and its initial
+/// member.
 fn places<'a>(state: &'a State<'_>, i: u32) -> impl Iterator<Item = usize> + 'a {
     let p = state.p;
     let there = [state.at[i as usize] as usize, p.start[i as usize] as usize];
@@ -245,7 +245,7 @@ fn places<'a>(state: &'a State<'_>, i: u32) -> impl Iterator<Item = usize> + 'a 
     (0..p.members.len()).filter(move |m| there.contains(m) || (movable && p.may_enter(i as usize, *m)))
 }
 
-/// Why a group cannot be spread across failure domains.
+/// Returns the reason a group cannot be spread across failure domains, if there is one.
 fn domains_impossible(state: &State<'_>, g: u32) -> Option<String> {
     let p = state.p;
     let instances = &p.groups[g as usize].instances;
@@ -256,13 +256,13 @@ fn domains_impossible(state: &State<'_>, g: u32) -> Option<String> {
         .collect();
     held.sort_unstable();
     if held.windows(2).any(|w| w[0] == w[1]) {
-        return Some("two of its instances are in one failure domain and cannot be moved".to_owned());
+        return Some("two of the group's instances share a failure domain and cannot be moved".to_owned());
     }
     let domains: std::collections::BTreeSet<u32> =
         instances.iter().flat_map(|i| places(state, *i)).map(|m| p.domain[m]).collect();
     (domains.len() < instances.len()).then(|| {
         format!(
-            "it has {} instances, but the members that may accept them are in only {} failure domains",
+            "the group has {} instances, but its eligible members span only {} failure domains",
             instances.len(),
             domains.len()
         )
@@ -281,7 +281,7 @@ fn group_impossible(state: &State<'_>, g: u32) -> Option<String> {
             held.sort_unstable();
             if let Some(twice) = held.windows(2).find(|w| w[0] == w[1]) {
                 return Some(format!(
-                    "two of its instances are on {} and cannot be moved",
+                    "two of the group's instances are on {} and cannot be moved",
                     p.members[twice[0] as usize].name
                 ));
             }
@@ -290,7 +290,7 @@ fn group_impossible(state: &State<'_>, g: u32) -> Option<String> {
             anywhere.dedup();
             (anywhere.len() < group.instances.len()).then(|| {
                 format!(
-                    "it has {} instances, but only {} members may accept them",
+                    "the group has {} instances but only {} eligible members",
                     group.instances.len(),
                     anywhere.len()
                 )
@@ -305,9 +305,9 @@ fn group_impossible(state: &State<'_>, g: u32) -> Option<String> {
                 .filter(|m| group.instances.iter().all(|i| places(*i).any(|at| at == *m)))
                 .collect();
             if shared.is_empty() {
-                return Some("no member may accept all its instances".to_owned());
+                return Some("no member is eligible for all of the group's instances".to_owned());
             }
-            // Instances that are there already need no room, even on an overloaded member.
+            // Instances that are already on the member need no extra capacity, even if it is overloaded.
             let holds = |m: &usize| {
                 let mut needed = demand.clone();
                 for i in group.instances.iter().filter(|i| is_there(**i, *m)) {
@@ -318,7 +318,7 @@ fn group_impossible(state: &State<'_>, g: u32) -> Option<String> {
                 fits(state, *m, &needed)
             };
             (!shared.iter().any(holds)).then(|| {
-                format!("no member has room for all its instances, which need {}", why::amounts(p, &demand))
+                format!("no member has enough capacity for the entire group, which needs {}", why::amounts(p, &demand))
             })
         }
     }

@@ -1,8 +1,9 @@
-//! Makes members more even by moves and exchanges between the fullest and the emptiest, then undoes unneeded moves.
+//! Balances load by moving and swapping instances between the most and least loaded members, then removes unnecessary
+//! moves.
 //!
-//! Owns which moves and exchanges are tried, and when the members are even enough. `levels` defines what even means.
-//! It terminates: every step lowers the larger of the two members' overhangs, so the list of overhangs, largest first,
-//! falls in lexicographic order.
+//! A member's excess is its load above its fair share, as defined in [`crate::model::fair_share`]. The loop terminates
+//! because every step lowers the larger of two members' excesses, so the sorted list of excesses decreases
+//! lexicographically.
 
 use crate::{
     exchange::{Fit, ItemTable, Leaving},
@@ -12,54 +13,53 @@ use crate::{
 };
 use std::{cmp::Ordering, collections::BTreeSet};
 
-/// How many items of a member are considered at a time.
+/// How many of a member's items are considered at a time.
 const WINDOW: usize = 64;
-/// How many of the emptiest members are tried first as targets of a move.
+/// How many of the least loaded members are tried first as move targets.
 const MOVES: usize = 12;
-/// How many of the emptiest members are tried first for an exchange.
+/// How many of the least loaded members are tried first as swap partners.
 const EXCHANGES: usize = 6;
-/// How many of the emptiest members take part in several moves at once, and how long these are searched.
+/// How many of the least loaded members take part in a multi-move search. [`MULTI_MOVE_STEPS`] limits that search.
 const TOGETHER: usize = 5;
 const TOGETHER_STEPS: u32 = 200;
-/// Least gain if the policy requires none; far above rounding errors.
+/// The minimum gain of a step if the policy sets none. It is much larger than floating-point rounding error.
 const LEAST_GAIN: f64 = 1e-6;
-/// How many items of the other member are considered for an exchange.
+/// How many of the other member's items are considered for a swap.
 const CROWD: usize = 256;
 
-/// A possible move or exchange.
+/// A candidate move or swap.
 #[derive(Debug, Clone, Copy)]
 struct Candidate {
     item: Item,
     to: u32,
-    /// The item that comes back in an exchange.
+    /// The item that moves in the opposite direction, if this is a swap.
     other: Option<Item>,
-    /// The larger overhang of the two members afterwards.
+    /// The larger of the two members' excesses after the step.
     over: f64,
     cost: u64,
 }
 
-/// The items that may leave a member, and the search for partners that fit.
+/// The items that may leave a member, and the reusable buffers for matching them.
 type Sought<'a> = (&'a Leaving<'a>, &'a mut Fit);
 
-/// Balancing over all rounds of a plan. Members for which no step was found are not tried again until they change.
+/// Balancing state. A member for which no step was found is skipped until its load changes.
 #[derive(Debug)]
 pub struct Balance {
     goal: f64,
     least_gain: f64,
     max_displaced: usize,
     items: Items,
-    /// Logical time, which advances with each step.
+    /// A logical clock that advances with each step.
     now: u64,
-    /// When each member last changed.
+    /// The time at which each member last changed.
     changed: Vec<u64>,
-    /// When everything was last tried for a member without success.
+    /// The time of the last unsuccessful full search for each member.
     tried: Vec<u64>,
-    /// The cached items of each member, and when they were collected.
+    /// Each member's cached item table, with the time at which it was built.
     tables: Vec<(u64, ItemTable)>,
 }
 
 impl Balance {
-    /// Starts with the limits of the policy.
     pub fn new(state: &State<'_>) -> Self {
         let policy = state.p.policy;
         Self {
@@ -74,11 +74,11 @@ impl Balance {
         }
     }
 
-    /// Records that an instance was moved.
+    /// Marks the members that a move affects as changed.
     fn touch(&mut self, state: &State<'_>, i: u32, from: u32, to: u32) {
         self.changed[from as usize] = self.now;
         self.changed[to as usize] = self.now;
-        // The permitted moves of a group's instance depend on all of the group's members.
+        // A move also changes which moves are allowed for the other instances in the group.
         if let Some((_, group)) = state.group_of(i) {
             for mate in &group.instances {
                 self.changed[state.at[*mate as usize] as usize] = self.now;
@@ -86,7 +86,7 @@ impl Balance {
         }
     }
 
-    /// Moves and exchanges until every member is within the tolerance or no step helps it.
+    /// Applies moves and swaps until every member is within the tolerance or cannot be improved.
     pub fn run(&mut self, state: &mut State<'_>) {
         for d in 0..state.by_over.len() {
             if state.levels.basins[d].scale_ppm == 0 || state.by_over[d].len() < 2 {
@@ -121,8 +121,9 @@ impl Balance {
         }
     }
 
-    /// Brings a member within the tolerance by several moves at once among it and the members that have most room of what it has
-    /// too much of, which stay within it. Returns whether that was possible.
+    /// Tries to bring member `m` within the tolerance with a combination of moves, and returns true on success. The
+    /// search includes the members with the most spare capacity in `m`'s scarcest resource, and keeps them within the
+    /// tolerance too.
     fn relieve_together(&mut self, state: &mut State<'_>, d: usize, m: u32) -> bool {
         if self.max_displaced != usize::MAX {
             return false;
@@ -140,7 +141,8 @@ impl Balance {
         let members: Vec<u32> = std::iter::once(m).chain(coldest[..count].iter().map(|(_, b)| *b)).collect();
         let before = state.over[m as usize];
         let search = Search::new(state, &self.items, &members, |_| self.goal);
-        // Limits are rounded to whole units, so that a member may seem to be above the goal and not above its limit.
+        // Verify the gain. Limits are rounded to integer units, so a member can satisfy its limit while still being
+        // above the goal.
         let found =
             search.any(state, &self.items, TOGETHER_STEPS) && state.over[m as usize] <= before - LEAST_GAIN;
         if found {
@@ -151,7 +153,7 @@ impl Balance {
         found
     }
 
-    /// Finds the step with one of the emptiest members that helps a member most.
+    /// Finds the best move or swap between member `m` and one of the least loaded members.
     fn relieve(&mut self, state: &State<'_>, d: usize, m: u32) -> Option<Candidate> {
         let coldest: Vec<u32> =
             state.by_over[d].iter().map(|(_, b)| *b).filter(|b| *b != m).take(MOVES.max(EXCHANGES)).collect();
@@ -164,7 +166,7 @@ impl Balance {
             self.moves(state, *to, (&leaving, &mut fit), &mut moved);
         }
         let excess = state.over[m as usize] - self.goal;
-        // One move that gains half of the excess is better than two that gain all of it.
+        // Prefer a single move that removes half of the excess over a swap that removes all of it.
         if let Some(best) = moved.filter(|c| state.over[m as usize] - c.over >= excess / 2.0) {
             return Some(best);
         }
@@ -183,7 +185,7 @@ impl Balance {
         }
     }
 
-    /// Tries all members, the emptiest first, and takes the first step that helps.
+    /// Tries all members, least loaded first, and returns the first step that helps.
     fn anywhere(&mut self, state: &State<'_>, d: usize, m: u32) -> Option<Candidate> {
         let tried = self.tried[m as usize];
         let again = self.changed[m as usize] <= tried;
@@ -193,13 +195,13 @@ impl Balance {
             .filter(|b| *b != m && (!again || self.changed[*b as usize] > tried))
             .collect();
         fresh.iter().for_each(|to| self.look_up(state, *to));
-        // Usually the cache holds all of them.
+        // The cached table is truncated only on members with very many items.
         let more = (self.table(m).len() == CROWD).then(|| ItemTable::new(state, &self.items, m, usize::MAX));
         let enough = self.enough(state, m);
         let leaving = Leaving::new(state, m, more.as_ref().unwrap_or(self.table(m)), usize::MAX, enough);
         let mut fit = Fit::default();
         let mut found = None;
-        // An arriving item only adds load, so fuller members cannot be targets.
+        // A move only adds load to its target, so members above the threshold cannot be targets.
         for to in fresh.iter().take_while(|to| state.over[**to as usize] <= enough) {
             self.moves(state, *to, (&leaving, &mut fit), &mut found);
             if found.is_some() {
@@ -216,7 +218,7 @@ impl Balance {
         None
     }
 
-    /// Refreshes the cached items of a member.
+    /// Rebuilds a member's cached item table if it is out of date.
     fn look_up(&mut self, state: &State<'_>, m: u32) {
         let (looked_up, table) = &mut self.tables[m as usize];
         if *looked_up < self.changed[m as usize] {
@@ -229,7 +231,7 @@ impl Balance {
         &self.tables[m as usize].1
     }
 
-    /// Searches moves to `to`.
+    /// Searches for moves to member `to` and updates `best`.
     fn moves(&self, state: &State<'_>, to: u32, (leaving, fit): Sought<'_>, best: &mut Option<Candidate>) {
         fit.singles(state, leaving, to, |item, over| {
             let found = Candidate { item, to, other: None, over, cost: self.items.cost(state.p, item) };
@@ -243,7 +245,8 @@ impl Balance {
         });
     }
 
-    /// Searches exchanges between `m` and `to`. The returning item only adds load to `m`, so the move must help without it.
+    /// Searches for swaps between `m` and `to` and updates `best`. The incoming item only adds load to `m`, so the
+    /// outgoing move must help on its own.
     fn exchanges(
         &self,
         state: &State<'_>,
@@ -266,7 +269,7 @@ impl Balance {
         });
     }
 
-    /// Whether an exchange is permitted and can start with one of its two moves.
+    /// Returns true if a swap is allowed and there is capacity for at least one of its moves to go first.
     fn possible(&self, state: &State<'_>, m: u32, item: Item, to: u32, other: Item) -> bool {
         let p = state.p;
         let (out, back) = (self.items.demand(p, item), self.items.demand(p, other));
@@ -305,7 +308,7 @@ impl Balance {
         self.touch_since(state, mark);
     }
 
-    /// Records the moves made since the journal had this length.
+    /// Calls [`Self::touch`] for every move in the journal from position `mark` on.
     fn touch_since(&mut self, state: &State<'_>, mark: usize) {
         self.now += 1;
         for (i, from, to) in &state.journal[mark..] {
@@ -313,14 +316,14 @@ impl Balance {
         }
     }
 
-    /// The largest overhang after a step that is worth it: below the member's own by the policy's least gain, or within
-    /// the tolerance.
+    /// Returns the highest resulting excess for which a step is worthwhile. The step must either achieve the policy's
+    /// minimum gain or bring the member within the tolerance.
     fn enough(&self, state: &State<'_>, m: u32) -> f64 {
         let now = state.over[m as usize];
         (now - self.least_gain).max(self.goal.min(now - LEAST_GAIN))
     }
 
-    /// Whether the plan stays within `max_moves` with these moves.
+    /// Returns true if these moves keep the plan within `max_moves`.
     fn affordable(&self, state: &State<'_>, moves: &[(Item, u32)]) -> bool {
         if self.max_displaced == usize::MAX {
             return true;
@@ -344,10 +347,11 @@ impl Balance {
         best.as_ref().is_none_or(|b| self.order(found, b) == Ordering::Less)
     }
 
-    /// Order of candidates: within the goal the cheaper is better, beyond it the more even. Ties are broken by number.
+    /// Orders candidates from best to worst. Within the goal, lower cost wins; otherwise lower excess wins. Ties are
+    /// broken by index.
     fn order(&self, a: &Candidate, b: &Candidate) -> Ordering {
         let within = |c: &Candidate| c.over <= self.goal;
-        // Rounded, so that floating-point errors do not decide.
+        // Compare rounded values so that floating-point error does not affect the order.
         let even = key(a.over).cmp(&key(b.over));
         let tie = (a.item, a.to, a.other).cmp(&(b.item, b.to, b.other));
         match (within(a), within(b)) {
@@ -358,8 +362,9 @@ impl Balance {
         }
     }
 
-    /// Moves instances back to their first member, and merges moves into and out of a member, if both members then are
-    /// within the tolerance or the fuller one becomes less full.
+    /// Removes unnecessary moves by returning instances to their initial members and by merging a move into a member
+    /// with a move out of it. A change is kept only if both members end up within the tolerance or the more loaded one
+    /// improves.
     pub fn prune(&mut self, state: &mut State<'_>) {
         let mark = state.journal.len();
         self.send_home(state);
@@ -393,7 +398,8 @@ impl Balance {
             if at == home || p.fixed[j as usize].is_some() || !p.may_enter(j as usize, home as usize) {
                 continue;
             }
-            // `j` left `home` for `at`; an `i` that came to `home` may go to `at` in its place.
+            // `j` moved from `home` to `at`. If some `i` moved onto `home`, send `i` to `at` instead and leave `j`
+            // where it was.
             let stead = came[home as usize]
                 .iter()
                 .copied()
@@ -407,7 +413,7 @@ impl Balance {
         }
     }
 
-    /// Whether `i` may go to the member of `j`, and `j` back home to the member of `i`.
+    /// Returns true if `i` can take the place of `j`, so that `j` can return to its initial member.
     fn can_stand_in(&self, state: &State<'_>, i: u32, j: u32) -> bool {
         let p = state.p;
         let (home, at) = (state.at[i as usize], state.at[j as usize]);
@@ -422,7 +428,7 @@ impl Balance {
         self.no_worse(state, (home, at), after)
     }
 
-    /// Whether two members with the overhangs `after` are within the tolerance, or the fuller one is less full than now.
+    /// Returns true if the excesses in `after` are within the tolerance, or if the larger one is lower than it is now.
     fn no_worse(&self, state: &State<'_>, members: (u32, u32), after: (f64, f64)) -> bool {
         let clip = |over: f64| over.max(self.goal);
         let now = clip(state.over[members.0 as usize]).max(clip(state.over[members.1 as usize]));

@@ -1,7 +1,7 @@
-//! Better by several moves at once: lowers a peak that single moves and exchanges do not lower, and finds fewer moves for the
-//! same result.
+//! Improves a placement with multi-move local search. It lowers peaks that single moves and swaps cannot, and finds
+//! cheaper ways to reach an equally good result.
 //!
-//! Owns the parts of the cluster that are searched, and how long. Does not own the search.
+//! This module chooses the neighbourhoods and step budgets. The search itself is in [`super::branch_and_bound`].
 
 use crate::{
     item::{Item, Items},
@@ -10,20 +10,21 @@ use crate::{
     state::State,
 };
 
-/// Steps of a search on all members of a basin, times their number: some hundredths of a second.
+/// The step budget for searching an entire balancing set, to be divided by its member count. This takes a few tens of
+/// milliseconds.
 const WHOLE: u32 = 200_000;
-/// Steps of a search on a few members: of a small basin, and of a large one.
+/// The step budget for searching one neighbourhood, in a small and in a large balancing set.
 const PART: [u32; 2] = [1_000, 100];
-/// How many members are searched together in a large basin.
+/// The number of members in a neighbourhood.
 const FEW: usize = 4;
-/// In basins of up to so many members any three are searched together, too.
+/// In balancing sets up to this size, every combination of three members is also searched.
 const ANY_THREE: usize = 12;
-/// Limit on the searches on a few members.
+/// Maximum number of neighbourhood searches per balancing set.
 const PARTS: usize = 2_000;
-/// How many peaks are tried between the best known one and the goal.
+/// The number of bisection steps between the current peak and the goal.
 const PEAKS: usize = 6;
 
-/// Lowers the largest overhang of small basins.
+/// Lowers the highest excess in each balancing set that is small enough to search in full.
 pub fn lower(state: &mut State<'_>) {
     let items = Items::new(state);
     let goal = f64::from(state.p.policy.tolerance_percent) / 100.0;
@@ -49,7 +50,7 @@ pub fn lower(state: &mut State<'_>) {
     }
 }
 
-/// Replaces the moves since the beginning by cheaper ones, as long as no member becomes fuller than it may be.
+/// Replaces the moves made so far with cheaper ones, keeping each member within its [`limits`].
 pub fn save(state: &mut State<'_>) {
     let items = Items::new(state);
     let limits = limits(state);
@@ -80,7 +81,8 @@ pub fn save(state: &mut State<'_>) {
     }
 }
 
-/// The overhang that each member may have: the peak of its basin or, if that is not bearable, its own.
+/// Returns the maximum excess for each member. This is the peak of its balancing set, capped at the larger of the
+/// acceptable excess and the member's current excess.
 fn limits(state: &State<'_>) -> Vec<f64> {
     let policy = state.p.policy;
     let goal = f64::from(policy.tolerance_percent) / 100.0;
@@ -97,7 +99,8 @@ fn limits(state: &State<'_>) -> Vec<f64> {
     state.levels.basin.iter().enumerate().map(of).collect()
 }
 
-/// Members that are searched together: each that instances have left, with those to which most of them went.
+/// Returns the neighbourhoods to search. Each has one member that instances left, plus the members that received most
+/// of them.
 fn regions(state: &State<'_>, items: &Items, members: &[u32]) -> Vec<Vec<u32>> {
     let mut went: std::collections::BTreeMap<u32, Vec<u32>> = std::collections::BTreeMap::new();
     for (item, home) in members.iter().flat_map(|m| displaced(state, items, *m)) {
@@ -124,7 +127,7 @@ fn regions(state: &State<'_>, items: &Items, members: &[u32]) -> Vec<Vec<u32>> {
     all
 }
 
-/// The items on a member that were on another one at the beginning, with that.
+/// Returns the items that have moved to member `m`, each with its initial member.
 fn displaced(state: &State<'_>, items: &Items, m: u32) -> Vec<(Item, u32)> {
     let home = |item| items.home(state.p, item).filter(|home| *home != m);
     items.on(state, m, usize::MAX).into_iter().filter_map(|item| Some((item, home(item)?))).collect()

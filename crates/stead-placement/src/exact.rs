@@ -1,6 +1,7 @@
-//! Exhaustive search of small cases: it visits every reachable placement, so it can prove that a repair is impossible.
+//! Exhaustive search for small clusters. It visits every reachable placement, so it can prove that a violation cannot
+//! be repaired.
 //!
-//! Owns this search. Does not own the fast heuristics that run first.
+//! It runs only if the heuristics in [`super::repair`] leave a violation.
 
 use crate::{
     audit::{Breach, breaches},
@@ -8,25 +9,26 @@ use crate::{
 };
 use std::collections::{HashMap, HashSet, VecDeque};
 
-/// Limit on the placements of a small case: about half a second's work.
+/// Maximum number of placements to search, which takes about half a second.
 const PLACEMENTS: usize = 100_000;
-/// A placement is encoded as a number with four bits per instance.
+/// A placement is encoded in a `u64` with four bits per instance, which limits both instances and members to 16.
 const INSTANCES: usize = 16;
 const MEMBERS: usize = 16;
 
-/// Result of an exhaustive search.
 #[derive(Debug)]
 pub struct Exact {
     /// The shortest sequence of moves to the best placement.
     pub path: Vec<Step>,
-    /// The violations of that placement.
+    /// The violations that remain in the best placement.
     pub left: Vec<Breach>,
-    /// The violations at the beginning that at least one reachable placement repairs.
+    /// The initial violations that at least one reachable placement repairs.
     pub repairable: HashSet<Breach>,
 }
 
-/// Visits every placement that can be reached from this one; returns none if there may be too many. The limit does not
-/// depend on where instances are, so that a second plan knows no more than the first.
+/// Visits every reachable placement in breadth-first order. Returns `None` if there could be too many.
+///
+/// The size estimate ignores where instances currently are, so that replanning after a plan cannot find a repair that
+/// the first plan skipped.
 pub fn search(state: &mut State<'_>) -> Option<Exact> {
     let p = state.p;
     let movable: Vec<u32> =
@@ -53,7 +55,8 @@ pub fn search(state: &mut State<'_>) -> Option<Exact> {
         arrange(state, &movable, now);
         let left = breaches(state);
         repairable.extend(begin.iter().filter(|v| !left.contains(v)).cloned());
-        // The first one found needs the fewest moves. It must not have new or larger violations.
+        // The first placement found with a given severity needs the fewest moves. It must not add or worsen a
+        // violation.
         let no_worse = |v: &Breach| before.get(v).is_some_and(|amount| v.amount(state) <= *amount);
         if left.iter().all(no_worse) && weight(state, &left) < best.0 {
             best = (weight(state, &left), now, left);
@@ -81,12 +84,12 @@ pub fn search(state: &mut State<'_>) -> Option<Exact> {
     Some(Exact { path, left: best.2, repairable })
 }
 
-/// Severity of violations: first their number, then their total amount.
+/// Ranks a set of violations by count, then by total amount.
 fn weight(state: &State<'_>, breaches: &[Breach]) -> (usize, u64) {
     (breaches.len(), breaches.iter().map(|a| a.amount(state)).sum())
 }
 
-/// Sets the placement that a number encodes.
+/// Applies the placement that `code` encodes.
 fn arrange(state: &mut State<'_>, movable: &[u32], code: u64) {
     for (n, i) in movable.iter().enumerate() {
         let to = (code >> (4 * n) & 15) as u32;

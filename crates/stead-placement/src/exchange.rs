@@ -1,19 +1,19 @@
-//! The search for items to move or exchange between two members, on tables that are fast to compare: planning spends most
-//! of its time here.
+//! Finds the items whose sizes allow a move or swap between two members. Planning spends most of its time here, so the
+//! data is laid out for fast comparison.
 //!
-//! Owns the search for pairs that fit. Does not decide whether they may be exchanged.
+//! The caller checks eligibility and group rules.
 
 use crate::{
     item::{Item, Items},
     state::State,
 };
 
-/// Number of resources that are compared at once.
+/// The number of resources compared in one vectorised operation.
 const LANES: usize = 4;
-/// One number for each of up to four resources. Unused lanes have no demand and do not affect any result.
+/// Holds one value each for up to four resources. Unused lanes have zero demand and do not affect results.
 type Lanes = [f64; LANES];
 
-/// Far below one unit of any resource (MiB or thousandths), far above rounding errors.
+/// A comparison margin that is much smaller than one unit (1 MiB or 1 millicore) and much larger than rounding error.
 const SLACK: f64 = 1e-3;
 
 fn lanes(values: impl IntoIterator<Item = f64>, rest: f64, to: &mut Vec<Lanes>) {
@@ -23,7 +23,7 @@ fn lanes(values: impl IntoIterator<Item = f64>, rest: f64, to: &mut Vec<Lanes>) 
     }
 }
 
-/// For each resource, the slope of a member's overhang over the promised amount, and its current overhang.
+/// A member's excess as a linear function of each resource: the slope per committed unit, and the current value.
 #[derive(Debug, Default)]
 struct Slopes {
     slope: Vec<Lanes>,
@@ -31,7 +31,7 @@ struct Slopes {
 }
 
 impl Slopes {
-    /// Loads the slopes of a member.
+    /// Loads the values for member `m`.
     fn set(&mut self, state: &State<'_>, m: u32) {
         self.slope.clear();
         self.over.clear();
@@ -39,7 +39,7 @@ impl Slopes {
         lanes(state.slopes(m).map(|(_, over)| over), f64::NEG_INFINITY, &mut self.over);
     }
 
-    /// The overhang after adding `times` the demand.
+    /// Returns the excess after adding `times` × `demand`.
     fn over_with(&self, times: f64, demand: &[Lanes]) -> f64 {
         let mut most = [f64::NEG_INFINITY; LANES];
         for ((slope, over), demand) in self.slope.iter().zip(&self.over).zip(demand) {
@@ -50,7 +50,7 @@ impl Slopes {
         most.into_iter().fold(f64::NEG_INFINITY, f64::max)
     }
 
-    /// The overhang after an exchange: `out` has left and `back` has arrived (sign -1), or the reverse (sign 1).
+    /// Returns the excess after a swap. With `sign` -1, `out` leaves and `back` arrives; with +1, the reverse.
     fn over_after(&self, sign: f64, out: &[Lanes], back: &[Lanes]) -> f64 {
         let mut most = f64::NEG_INFINITY;
         for (c, (out, back)) in out.iter().zip(back).enumerate() {
@@ -62,22 +62,22 @@ impl Slopes {
     }
 }
 
-/// Items of one member.
+/// The movable items on one member, indexed by demand.
 #[derive(Debug, Default)]
 pub struct ItemTable {
     items: Vec<Item>,
-    /// Demand of each item; `chunks` entries per item.
+    /// Each item's demand, as `chunks` consecutive entries.
     demand: Vec<Lanes>,
     chunks: usize,
-    /// The smallest and the largest demand of any item.
+    /// `least` and `most` hold the minimum and maximum demand over all items.
     least: Vec<Lanes>,
     most: Vec<Lanes>,
-    /// For each lane, the items ordered by demand, as (demand, number).
+    /// For each lane, `(demand, index)` pairs sorted by demand.
     sorted: Vec<(f64, u32)>,
 }
 
 impl ItemTable {
-    /// Collects the movable items of a member, at most `limit`, in descending order of number.
+    /// Collects up to `limit` movable items from member `m`, highest index first.
     pub fn new(state: &State<'_>, items: &Items, m: u32, limit: usize) -> Self {
         let found = items.on(state, m, limit);
         let chunks = state.p.width().div_ceil(LANES);
@@ -112,17 +112,16 @@ impl ItemTable {
         table
     }
 
-    /// Its items with their demands.
+    /// Iterates over the items and their demands.
     fn items(&self) -> impl Iterator<Item = (Item, &[Lanes])> {
         self.items.iter().copied().zip(self.demand.chunks_exact(self.chunks.max(1)))
     }
 
-    /// Number of items.
     pub fn len(&self) -> usize {
         self.items.len()
     }
 
-    /// The items with a demand between `least` and `most` of a resource, as (demand, number).
+    /// Returns the `(demand, index)` pairs whose demand for `resource` is between `least` and `most`.
     fn asking(&self, resource: usize, least: f64, most: f64) -> &[(f64, u32)] {
         let all = &self.sorted[resource * self.len()..][..self.len()];
         let begin = all.partition_point(|(asked, _)| *asked < least);
@@ -135,20 +134,20 @@ impl ItemTable {
     }
 }
 
-/// Items whose departure brings a member's overhang down to `enough`.
+/// The items whose removal would bring a member's excess down to `threshold` or below.
 #[derive(Debug)]
 pub struct Leaving<'a> {
-    /// Each item with the member's overhang without it, and its demand.
+    /// Each item, the member's excess without it, and its demand.
     items: Vec<(Item, f64, &'a [Lanes])>,
-    /// The smallest demand of any of them, by resource.
+    /// The minimum demand of these items, per resource.
     least: Vec<Lanes>,
     here: Slopes,
-    /// The largest acceptable overhang.
+    /// The highest acceptable excess.
     enough: f64,
 }
 
 impl<'a> Leaving<'a> {
-    /// Selects among the first `limit` items of a member.
+    /// Selects from the first `limit` items of member `m`.
     pub fn new(state: &State<'_>, m: u32, table: &'a ItemTable, limit: usize, enough: f64) -> Self {
         let mut here = Slopes::default();
         here.set(state, m);
@@ -167,19 +166,19 @@ impl<'a> Leaving<'a> {
     }
 }
 
-/// Search for items that may go from one member to another, and for items that may come back in exchange, so that neither
-/// member's overhang exceeds the acceptable one. Reused for many searches: allocating it takes longer than using it.
+/// Finds moves and swaps that keep both members' excess within the threshold. It is reused across searches, because
+/// allocating its buffers costs more than a search does.
 #[derive(Debug, Default)]
 pub struct Fit {
     there: Slopes,
-    /// Bounds on the difference between the returning and the leaving demand.
+    /// `least` and `most` bound the incoming demand minus the outgoing demand.
     least: Vec<Lanes>,
     most: Vec<Lanes>,
 }
 
 impl Fit {
-    /// Calls `found` for each item that may go to a member without an exchange, with the larger overhang of the two members
-    /// afterwards.
+    /// Calls `found` for each item that fits on member `to` without a swap, passing the larger of the two resulting
+    /// excesses.
     pub fn singles(
         &mut self,
         state: &State<'_>,
@@ -199,8 +198,8 @@ impl Fit {
         }
     }
 
-    /// Calls `found` for each pair of items that fits, with the leaving item, the returning item and the larger overhang of
-    /// the two members afterwards. If it returns false, the leaving item is skipped.
+    /// Calls `found` for each swap that fits, passing the outgoing item, the incoming item and the larger of the two
+    /// resulting excesses. If `found` returns false, the remaining swaps for that outgoing item are skipped.
     pub fn pairs(
         &mut self,
         state: &State<'_>,
@@ -251,7 +250,7 @@ impl Fit {
         }
     }
 
-    /// Whether no returning demand between `least` and `most` fits the leaving demand `out`.
+    /// Returns true if no incoming demand between `least` and `most` can be swapped for `out`.
     fn outside(&self, out: &[Lanes], most: &[Lanes], least: &[Lanes]) -> bool {
         let mut outside = false;
         for (c, out) in out.iter().enumerate() {

@@ -1,6 +1,7 @@
-//! Items, the units of a move: an instance, or a compact group whose instances are on one member.
+//! Defines items, the units that the planner moves. An item is either one instance or a compact group whose instances
+//! are all on one member.
 //!
-//! Owns which groups are moved as a whole, and the choice of a member for one item. Does not decide why it is moved.
+//! This module also picks the best target for a single item. Callers decide which items to move.
 
 use crate::{
     policy::GroupMode,
@@ -8,13 +9,13 @@ use crate::{
     state::{PairsChange, State, key},
 };
 
-/// How many of the emptiest members are tried before all members.
+/// How many of the least loaded members to try before scanning all members.
 const NEAREST: usize = 12;
 
-/// An instance (its number) or a whole group (its number plus the number of instances).
+/// An instance index, or a group index offset by the number of instances.
 pub type Item = u32;
 
-/// The groups that are moved as a whole, with their demands.
+/// Records which groups move as a unit, and their total demand.
 #[derive(Debug)]
 pub struct Items {
     instances: u32,
@@ -24,7 +25,7 @@ pub struct Items {
 }
 
 impl Items {
-    /// Finds the compact groups on one member whose instances can all be moved.
+    /// Finds the compact groups that are on a single member and have only movable instances.
     pub fn new(state: &State<'_>) -> Self {
         let p = state.p;
         let width = p.width();
@@ -51,7 +52,7 @@ impl Items {
         Self { instances: p.instances.len() as u32, whole, demand, width }
     }
 
-    /// The demand of an item, by resource.
+    /// Returns an item's demand per resource.
     pub fn demand<'a>(&'a self, p: &'a Problem<'_>, item: Item) -> &'a [u64] {
         match item.checked_sub(self.instances) {
             None => p.demand_of(item as usize),
@@ -59,7 +60,7 @@ impl Items {
         }
     }
 
-    /// The instances of an item.
+    /// Returns the instances that make up an item.
     pub fn parts<'a>(&self, p: &'a Problem<'_>, item: Item) -> Parts<'a> {
         match item.checked_sub(self.instances) {
             None => Parts::One(item),
@@ -67,7 +68,7 @@ impl Items {
         }
     }
 
-    /// Cost of moving an item: MiB to copy, plus a price of its downtime in MiB.
+    /// Returns the cost of moving an item: the MiB to copy, plus a downtime penalty in MiB.
     pub fn cost(&self, p: &Problem<'_>, item: Item) -> u64 {
         match self.parts(p, item) {
             Parts::One(i) => p.cost[i as usize],
@@ -75,7 +76,7 @@ impl Items {
         }
     }
 
-    /// The movable items on a member, at most `limit`, in descending order of number.
+    /// Returns up to `limit` movable items on member `m`, highest index first.
     pub fn on(&self, state: &State<'_>, m: u32, limit: usize) -> Vec<Item> {
         let p = state.p;
         state.on[m as usize]
@@ -90,7 +91,7 @@ impl Items {
             .collect()
     }
 
-    /// Whether an item may go to a member, regardless of room.
+    /// Returns true if the rules allow the item on member `to`, ignoring capacity.
     pub fn may_go(&self, state: &State<'_>, item: Item, to: u32) -> bool {
         match self.parts(state.p, item) {
             Parts::One(i) => state.may_go(i, to),
@@ -98,12 +99,12 @@ impl Items {
         }
     }
 
-    /// Whether an item can go to a member now.
+    /// Returns true if the item is allowed on member `to` and fits there now.
     pub fn can_go(&self, state: &State<'_>, item: Item, to: u32) -> bool {
         self.may_go(state, item, to) && state.has_room(to as usize, None, self.demand(state.p, item))
     }
 
-    /// By how many violating pairs the move makes groups worse; none for a group that moves as a whole.
+    /// Returns the change in violating pairs that a move would cause. It is zero for a group that moves as a unit.
     pub fn pairs_change(&self, state: &State<'_>, item: Item, to: u32) -> PairsChange {
         match self.parts(state.p, item) {
             Parts::One(i) => state.pairs_change(i, to),
@@ -111,7 +112,6 @@ impl Items {
         }
     }
 
-    /// Moves an item.
     pub fn go(&self, state: &mut State<'_>, item: Item, to: u32) {
         match self.parts(state.p, item) {
             Parts::One(i) => state.go(i, to),
@@ -119,7 +119,7 @@ impl Items {
         }
     }
 
-    /// The member an item is on.
+    /// Returns the item's current member.
     pub fn at(&self, state: &State<'_>, item: Item) -> u32 {
         match self.parts(state.p, item) {
             Parts::One(i) => state.at[i as usize],
@@ -127,7 +127,7 @@ impl Items {
         }
     }
 
-    /// The member an item was on at the beginning; none for a group that was on several.
+    /// Returns the item's initial member, or `None` for a group that started on several members.
     pub fn home(&self, p: &Problem<'_>, item: Item) -> Option<u32> {
         match self.parts(p, item) {
             Parts::One(i) => Some(p.start[i as usize]),
@@ -138,8 +138,8 @@ impl Items {
         }
     }
 
-    /// The best member for an item that has to move: the best one for its group, then the least full. Does not split a
-    /// strictly compact group.
+    /// Returns the best target for an item other than `not`, ranked by group preference and then by load. Never splits
+    /// a strictly compact group.
     pub fn best_target(&self, state: &State<'_>, item: Item, not: Option<u32>) -> Option<u32> {
         let p = state.p;
         let first = self.parts(p, item).first()?;
@@ -161,7 +161,7 @@ impl Items {
         enter.iter().filter_map(|m| score(m as u32)).min().map(|(_, _, m)| m)
     }
 
-    /// Whether the move separates an instance from the rest of its strictly compact group.
+    /// Returns true if the move would separate an instance from its strictly compact group.
     pub fn tears(&self, state: &State<'_>, item: Item, to: u32) -> bool {
         match self.parts(state.p, item) {
             Parts::One(i) => {
@@ -173,12 +173,10 @@ impl Items {
     }
 }
 
-/// The instances of an item.
+/// The instances that make up an item.
 #[derive(Debug, Clone, Copy)]
 pub enum Parts<'a> {
-    /// A single instance.
     One(u32),
-    /// All instances of a group.
     Group(&'a [u32]),
 }
 

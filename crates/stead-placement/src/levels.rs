@@ -1,49 +1,50 @@
-//! Balance of members: the even share of each, the imbalance, and a lower bound on the imbalance of any placement.
+//! Computes each member's fair share, the imbalance, and a lower bound on the imbalance of any placement.
 //!
-//! Owns the mathematics of docs/placement.md, in integers, so that the checker can compute the same numbers. Does not
-//! move anything.
+//! The definitions are in docs/placement.md. All arithmetic uses integers, so that the checker can reproduce the
+//! results exactly.
 
 use crate::problem::{Problem, Resource, UNCOUNTED};
 
-/// A million: levels are in millionths of the usable amount.
+/// Utilisation is expressed in parts per million of a member's capacity.
 pub const PPM: u128 = 1_000_000;
-/// How many of the largest instances the bound considers; any number gives a valid bound, more rarely improve it.
+/// How many of the largest instances the lower bound considers. Any number gives a valid bound, and more rarely improve
+/// it.
 const LARGEST: usize = 16;
-/// Up to how many instances per member the pigeonhole bound considers.
+/// The pigeonhole bound considers up to this many instances per member.
 const PIGEONS: usize = 8;
-/// How many classes the class bound considers.
+/// Maximum number of instance classes that the class bound considers.
 const CLASSES: usize = 64;
 
-/// A set of members among which load can be moved; no load can enter or leave it.
+/// A set of members that can exchange load with each other, but not with any member outside the set.
 #[derive(Debug)]
 pub struct Basin {
-    /// Its members, all of which take part.
+    /// The indices of the members in the set.
     pub members: Vec<u32>,
-    /// The weighted mean utilisation of the most used resource, in millionths; 0 without load.
+    /// The weighted mean utilisation of the most used resource, in parts per million. It is 0 if there is no load.
     pub scale_ppm: u64,
 }
 
-/// The even shares of all members.
+/// The fair shares of all members.
 #[derive(Debug)]
 pub struct Levels {
-    /// The basins, ordered by their first member.
+    /// The balancing sets, ordered by their first member.
     pub basins: Vec<Basin>,
-    /// Each member's basin; none if it does not take part.
+    /// Each member's balancing set, or `None` if the member does not receive instances.
     pub basin: Vec<Option<u32>>,
-    /// Each member's even share of each resource, in millionths.
+    /// Each member's fair share of each resource, in parts per million.
     pub even_ppm: Vec<u64>,
-    /// Load of each resource that will be on each member after any plan.
+    /// The load per member and resource that ends up on that member under any plan.
     fixed: Vec<u64>,
-    /// The part of `fixed` that is on the member already and that no plan can move away.
+    /// The part of `fixed` that is already on the member and cannot be moved.
     pub certain: Vec<u64>,
-    /// The member that an instance will be on after any plan, if there is only one.
+    /// For each instance, the member that it ends up on under any plan, if there is only one possibility.
     home: Vec<Option<u32>>,
-    /// Weight of each resource, in per cent.
+    /// The weight of each resource, in percent.
     weight: Vec<u64>,
 }
 
 impl Levels {
-    /// Computes the even shares of a problem. Carrying out a plan does not change them.
+    /// Computes the fair shares. They stay the same as a plan is applied.
     pub fn new(p: &Problem<'_>) -> Self {
         let (n, width) = (p.members.len(), p.width());
         let home: Vec<Option<u32>> = (0..p.instances.len()).map(|i| home(p, i)).collect();
@@ -107,7 +108,7 @@ impl Levels {
             let members = std::mem::take(&mut self.basins[d].members);
             let mut scale = 0;
             for r in 0..width {
-                // Members on which the resource is not counted have no part in the total.
+                // Skip members on which this resource is not tracked.
                 let counted: Vec<(u64, u64)> = members
                     .iter()
                     .map(|m| *m as usize * width + r)
@@ -133,8 +134,8 @@ impl Levels {
         }
     }
 
-    /// Weighted overhang of a member with the amounts `used` promised, in millionths of the usable amount: the maximum
-    /// over the resources, not below 0.
+    /// Returns a member's weighted excess over its fair share when `used` is committed, in parts per million. This is
+    /// the maximum over all resources, and is never negative.
     pub fn overhang_ppm(&self, p: &Problem<'_>, m: usize, used: &[u64]) -> u64 {
         let width = p.width();
         (0..width)
@@ -146,12 +147,13 @@ impl Levels {
             .unwrap_or(0)
     }
 
-    /// The imbalance of a member with the amounts `used` promised; a million if it does not take part.
+    /// Returns a member's imbalance when `used` is committed. A member outside all balancing sets has the neutral value
+    /// [`PPM`].
     pub fn imbalance_ppm(&self, p: &Problem<'_>, m: usize, used: &[u64]) -> u64 {
         self.basin[m].map_or(PPM as u64, |d| self.in_scale(d as usize, self.overhang_ppm(p, m, used)))
     }
 
-    /// The weight of a resource, as a factor.
+    /// Returns a resource's weight as a factor, where 1.0 is 100%.
     pub fn weight(&self, r: usize) -> f64 {
         self.weight[r] as f64 / 100.0
     }
@@ -170,7 +172,7 @@ impl Levels {
         }
     }
 
-    /// A lower bound on the imbalance of every reachable placement.
+    /// Returns a lower bound on the imbalance of every reachable placement.
     pub fn bound_ppm(&self, p: &Problem<'_>) -> u64 {
         let movable: Vec<usize> = (0..p.instances.len())
             .filter(|i| {
@@ -192,7 +194,7 @@ impl Levels {
             .unwrap_or(PPM as u64)
     }
 
-    /// Bound from large instances: each has to be on some member.
+    /// Computes the bound that follows from each large instance having to be on some member.
     fn large(&self, p: &Problem<'_>, inside: &[usize]) -> u64 {
         let width = p.width();
         let mut most = 0;
@@ -222,7 +224,7 @@ impl Levels {
         most
     }
 
-    /// Bound from the number of instances: if there are more instances than members, some share a member.
+    /// Computes the pigeonhole bound: with more instances than members, some instances must share a member.
     fn pigeons(&self, p: &Problem<'_>, d: usize, inside: &[usize]) -> u64 {
         let (width, members) = (p.width(), &self.basins[d].members);
         let mut most = 0;
@@ -237,7 +239,7 @@ impl Levels {
             let mut sizes: Vec<u64> = inside.iter().map(|i| p.demand_of(*i)[r]).filter(|s| *s > 0).collect();
             sizes.sort_unstable_by(|a, b| b.cmp(a));
             for each in 1..=PIGEONS {
-                // The first `count` instances are one too many for `each` per member, so `each + 1` of them share one.
+                // With `count` instances, at least one member must hold `each + 1` of them.
                 let count = each * holes.len() + 1;
                 if holes.is_empty() || sizes.len() < count {
                     break;
@@ -249,7 +251,7 @@ impl Levels {
         most
     }
 
-    /// Bound from classes: instances restricted to some members fill those to at least this level.
+    /// Computes the bound that follows from instances that are restricted to a subset of the members.
     fn classes(&self, p: &Problem<'_>, inside: &[usize]) -> u64 {
         let width = p.width();
         let mut seen: Vec<usize> = inside.iter().map(|i| p.class[*i] as usize).collect();
@@ -280,7 +282,7 @@ impl Levels {
                 if room == 0 {
                     continue;
                 }
-                // The largest overhang is at least the mean. Utilisations are rounded down, so subtract one to be safe.
+                // The highest excess is at least the mean. Subtract one because utilisation is rounded down.
                 let mean = ((total * PPM).saturating_sub(even) / room).saturating_sub(1);
                 most = most.max(self.over(r, u64::try_from(mean).unwrap_or(u64::MAX), 0));
             }
@@ -289,12 +291,12 @@ impl Levels {
     }
 }
 
-/// Whether a resource with this usable amount is balanced.
+/// Returns true if a resource with this capacity takes part in balancing.
 fn counts(usable: u64) -> bool {
     usable != 0 && usable != UNCOUNTED
 }
 
-/// Utilisation in millionths, rounded down.
+/// Returns utilisation in parts per million, rounded down.
 pub fn utilisation_ppm(used: u64, usable: u64) -> u64 {
     match usable {
         0 | UNCOUNTED => 0,
@@ -302,7 +304,8 @@ pub fn utilisation_ppm(used: u64, usable: u64) -> u64 {
     }
 }
 
-/// The member an instance is on after any plan: its own if it cannot be moved, or the only target if it must leave.
+/// Returns the member that an instance ends up on under any plan: its current member if it cannot move, or its only
+/// target if it must leave.
 fn home(p: &Problem<'_>, i: usize) -> Option<u32> {
     if p.fixed[i].is_some() {
         return Some(p.start[i]);
@@ -314,7 +317,8 @@ fn home(p: &Problem<'_>, i: usize) -> Option<u32> {
     }
 }
 
-/// The least level in millionths at which the members, as (usable, fixed), hold `total`, with none below its fixed load.
+/// Computes the water-filling level: the lowest utilisation, in parts per million, at which the `(capacity, fixed
+/// load)` pairs hold `total` with no member below its fixed load.
 fn water_level_ppm(members: &[(u64, u64)], total: u128) -> u64 {
     let holds = |level: u64| {
         members
@@ -323,7 +327,7 @@ fn water_level_ppm(members: &[(u64, u64)], total: u128) -> u64 {
             .sum::<u128>()
             >= total * PPM
     };
-    // Doubling finds a level that holds the load; the search takes about forty steps.
+    // Double until the level holds the load, then bisect. This takes about 40 steps in total.
     let (mut low, mut high) = (0u64, 1u64);
     while !holds(high) {
         low = high;

@@ -1,8 +1,11 @@
-//! Placement of instances on an Incus or LXD cluster: computes a plan and a report from a snapshot and a policy.
+//! Computes where instances should run on an Incus or LXD cluster, given a snapshot and a policy.
 //!
-//! Owns the rules (hard constraints, groups, balance, few and cheap moves, in this order), the planner, an independent
-//! checker of its plans, and the scriptlet with which a server places by the same rules. Does not take snapshots or carry
-//! out moves: nothing here opens a file, a socket or a clock. The order of a snapshot's lists does not change the result.
+//! The priorities are, in order: hard constraints, group preferences, balance, and the cost of moves. The crate
+//! provides a planner ([`plan()`]), an independent plan checker ([`check()`]), placement for new instances
+//! ([`place()`]), and a [`scriptlet`] that applies the same rules inside the server.
+//!
+//! It does no I/O and reads no clock, so taking snapshots and performing moves is up to the caller. Results do not
+//! depend on the order of the snapshot's lists.
 
 mod audit;
 mod balance;

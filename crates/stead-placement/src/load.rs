@@ -1,6 +1,4 @@
-//! How full members are, counted as the planner counts.
-//!
-//! Owns a value for people to look at. The planner has its own, which it changes with every move.
+//! Summarises member load for display, using the planner's accounting rules.
 
 use crate::{
     plan::Plan,
@@ -11,21 +9,22 @@ use crate::{
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// What a member has promised of a resource, in the resource's unit.
+/// A member's commitment and capacity for one resource, in that resource's unit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Load {
-    /// The resource.
+    /// The resource that the amounts refer to.
     pub resource: Resource,
-    /// Promised now.
+    /// The amount currently committed.
     pub now: u64,
-    /// Promised after the plan.
+    /// The amount committed after the plan is applied.
     pub planned: u64,
-    /// What it can promise, including overcommitment.
+    /// The member's capacity, including overcommit.
     pub usable: u64,
 }
 
-/// The load of each member, before and after a plan that was made from this snapshot. Resources that are not counted on a member are left
-/// out, as are all of one that is offline.
+/// Returns each member's load before and after `plan`, which must have been computed from `snapshot`.
+///
+/// Resources that are not tracked on a member are omitted, so an offline member has an empty list.
 pub fn loads(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> BTreeMap<MemberName, Vec<Load>> {
     let problem = Problem::new(snapshot, policy);
     let width = problem.width();

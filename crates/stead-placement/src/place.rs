@@ -1,7 +1,6 @@
-//! Places a batch of new instances by the rules that plans follow.
+//! Chooses members for a batch of new instances, using the same rules as the planner.
 //!
-//! Owns the choice of a member for each, and the certainty of a refusal. Does not move existing instances: a batch is
-//! placed on the cluster as it is.
+//! Existing instances are never moved to free up capacity.
 
 use crate::{
     levels::{Levels, utilisation_ppm},
@@ -16,22 +15,24 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 
-/// Limit on the choices of the exhaustive search, which runs if the greedy one leaves instances out: at most a second's
-/// work.
+/// The step budget of the exhaustive search that runs when the greedy pass cannot place every instance. It takes at
+/// most about a second.
 const CHOICES: u32 = 300_000;
 
-/// Limit on the lots in an exhaustive search: with more, the choices are used up before the first few lots are varied.
+/// Larger batches skip the exhaustive search, because it would exhaust its budget before revisiting the first few
+/// units.
 const LOTS: usize = 64;
 
-/// A new instance with its member.
+/// The member chosen for a new instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Placed {
-    /// The instance.
+    /// The new instance.
     pub instance: InstanceId,
-    /// The member it goes to.
+    /// The member to create it on.
     pub member: MemberName,
-    /// The weighted utilisation of that member's scarcest resource after the whole batch is placed, in millionths.
+    /// The weighted utilisation of that member's most used resource after the entire batch is placed, in parts per
+    /// million.
     pub level_ppm: u64,
 }
 
@@ -39,30 +40,31 @@ pub struct Placed {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Refused {
-    /// The instance.
+    /// The new instance.
     pub instance: InstanceId,
-    /// Impossible: not even alone. At odds: not together with the rest of the batch. Not found: the search was cut short.
+    /// Whether the instance cannot be placed at all, cannot be placed with the rest of the batch, or the search gave
+    /// up.
     pub verdict: Verdict,
-    /// The reason as text, with numbers.
+    /// A human-readable explanation, including the relevant amounts.
     pub why: String,
 }
 
-/// The placement of a batch.
+/// The result of placing a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Placement {
-    /// Placed instances, ordered by project and name.
+    /// The instances that were placed, sorted by project and name.
     pub placed: Vec<Placed>,
-    /// Refused instances, ordered by project and name.
+    /// The instances that could not be placed, sorted by project and name.
     pub refused: Vec<Refused>,
-    /// Problems with settings.
+    /// Warnings about invalid instance settings.
     pub findings: Vec<Finding>,
 }
 
-/// Finds members for a batch of new instances.
+/// Chooses a member for each instance in `batch`.
 ///
 /// # Errors
-/// The snapshot is inconsistent, or a new instance has the name of another one.
+/// Fails if the snapshot is inconsistent, or if a new instance's name is invalid or already in use.
 pub fn place(snapshot: &Snapshot, policy: &Policy, batch: &[Workload]) -> Result<Placement, SnapshotError> {
     snapshot.check()?;
     let mut names: std::collections::HashSet<&InstanceId> =
@@ -79,10 +81,10 @@ pub fn place(snapshot: &Snapshot, policy: &Policy, batch: &[Workload]) -> Result
     Ok(Batch::new(&state, batch).run())
 }
 
-/// New instances placed as a unit: a single one, or all of a strictly compact group.
+/// Instances that must be placed together: either a single instance or an entire strictly compact group.
 #[derive(Debug)]
 struct Lot {
-    /// Numbers in the batch.
+    /// Indices into the batch.
     of: Vec<usize>,
     demand: Vec<u64>,
     group: Option<usize>,
@@ -135,7 +137,7 @@ impl<'p> Batch<'p> {
         batch
     }
 
-    /// Collects the groups of the new instances, including their existing instances.
+    /// Collects the groups that the new instances belong to, taking existing instances into account.
     fn gather_groups(&mut self) -> Vec<Option<usize>> {
         let mut number: HashMap<&GroupId, usize> = HashMap::new();
         let group_of: Vec<Option<usize>> = self
@@ -223,7 +225,7 @@ impl<'p> Batch<'p> {
         self.lots.sort_by_key(|lot| (std::cmp::Reverse(size(lot)), lot.of[0]));
     }
 
-    /// Whether a member can accept a lot now.
+    /// Returns true if the unit can be placed on member `m` now.
     fn takes(&self, lot: &Lot, m: usize) -> bool {
         lot.enter.has(m) && self.has_room(lot, m) && self.group_allows(lot, m)
     }
@@ -250,13 +252,14 @@ impl<'p> Batch<'p> {
         }
     }
 
-    /// How many instances of a group are in the failure domain of a member.
+    /// Counts the group's instances in member `m`'s failure domain.
     fn within(&self, mates: &Mates, m: usize) -> u64 {
         let domain = self.p.domain[m];
         mates.on.iter().filter(|(at, _)| self.p.domain[**at] == domain).map(|(_, n)| n).sum()
     }
 
-    /// Order of candidate members: by the group's mode, the scarcest resource, all resources, the name.
+    /// Scores a candidate member; lower is better. Compares group preference, the most used resource, total utilisation
+    /// and then the name.
     fn score(&self, lot: &Lot, m: usize) -> (PairsChange, u64, u64, usize) {
         let pairs = lot.group.map_or((0, 0), |g| {
             let mates = &self.groups[g];
@@ -270,7 +273,8 @@ impl<'p> Batch<'p> {
         (pairs, scarcest, all, m)
     }
 
-    /// Weighted utilisation of a member with the lot: of the scarcest resource, and the sum. Only the lot's pools count.
+    /// Returns the maximum and the sum of a member's weighted utilisations with the unit added. Pools that the unit
+    /// does not use are ignored.
     fn level(&self, lot: &Lot, m: usize) -> (u64, u64) {
         let (p, base) = (self.p, m * self.p.width());
         let w = p.policy.weight_percent;
@@ -311,7 +315,7 @@ impl<'p> Batch<'p> {
 
     fn run(mut self) -> Placement {
         let members = self.p.members.len();
-        // Each lot alone on the cluster as it is.
+        // Check whether each unit fits individually, ignoring the rest of the batch.
         let alone: Vec<bool> = self.lots.iter().map(|lot| (0..members).any(|m| self.takes(lot, m))).collect();
         let placeable: Vec<usize> = (0..self.lots.len()).filter(|n| alone[*n]).collect();
         let mut at: Vec<Option<usize>> = vec![None; self.lots.len()];
@@ -352,7 +356,7 @@ impl<'p> Batch<'p> {
         }
     }
 
-    /// Places all of these lots by exhaustive search, while there are choices left.
+    /// Places all `units` by backtracking. Returns false if that is impossible or the step budget runs out.
     fn all(&mut self, lots: &[usize], at: &mut [Option<usize>], choices: &mut u32) -> bool {
         let Some((first, rest)) = lots.split_first() else { return true };
         let lot = &self.lots[*first];
@@ -377,11 +381,11 @@ impl<'p> Batch<'p> {
 
     fn result(mut self, at: &[Option<usize>], alone: &[bool], together: Verdict) -> Placement {
         let (mut placed, mut refused) = (Vec::new(), Vec::new());
-        // Explain lots that cannot be placed even alone without counting the batch.
+        // Save the usage including the batch. Units that do not fit even individually are explained without it.
         let with_batch = self.used.clone();
         for (n, lot) in self.lots.iter().enumerate() {
             if let Some(m) = at[n] {
-                // The lot is counted on its member already.
+                // The unit is already included in the member's usage, so pass a zero demand.
                 let level_ppm = self
                     .level(
                         &Lot {
@@ -420,7 +424,7 @@ impl<'p> Batch<'p> {
         Placement { placed, refused, findings: self.findings }
     }
 
-    /// Why no member can accept a lot when the amounts `used` are promised.
+    /// Explains why no member can accept the unit when `used` is committed.
     fn why(&self, lot: &Lot, used: &[u64], alone: bool) -> String {
         let p = self.p;
         let (w, roles) = (self.new[lot.of[0]], &self.settings_of[lot.of[0]].roles);
@@ -441,21 +445,21 @@ impl<'p> Batch<'p> {
         let across = group.is_some_and(|g| (g.mode, g.domains) == (GroupMode::Spread, GroupStrength::Strict));
         let strict = group.filter(|g| g.strength == GroupStrength::Strict);
         let why = match (why::lacking(p, &open, &lot.demand, &free), strict) {
-            _ if open.is_empty() => "no member may accept it".to_owned(),
+            _ if open.is_empty() => "no member is eligible for the instance".to_owned(),
             (Some(lacking), _) => lacking,
             (None, _) if across => {
-                "every failure domain with room already has an instance of its group".to_owned()
+                "every failure domain with enough capacity already has an instance of the same group".to_owned()
             }
             (None, Some(Mates { mode: GroupMode::Spread, .. })) => {
-                "every member with room already has an instance of its strictly spread group".to_owned()
+                "every member with enough capacity already has an instance of the same strictly spread group".to_owned()
             }
             (None, Some(Mates { on, .. })) if on.len() > 1 => {
-                "its strictly compact group is on several members".to_owned()
+                "the instance's strictly compact group is already split across several members".to_owned()
             }
-            (None, Some(_)) => "the member of its strictly compact group has no room".to_owned(),
-            (None, None) => "no member has room".to_owned(),
+            (None, Some(_)) => "the member that hosts the instance's strictly compact group does not have enough capacity".to_owned(),
+            (None, None) => "no member has enough capacity".to_owned(),
         };
-        let batch = if alone { " once the rest of the batch is placed" } else { "" };
+        let batch = if alone { " after the rest of the batch is placed" } else { "" };
         format!("{why}{batch}{}", why::hindered(&reasons))
     }
 }

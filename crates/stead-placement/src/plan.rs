@@ -1,6 +1,6 @@
-//! The plan: an ordered list of moves, and a report with the gain of each move and the violations that remain.
+//! The planner's output: an ordered list of moves, and a report on their effect and on any remaining violations.
 //!
-//! Owns the shape of the result and its texts for people. Does not compute it.
+//! This module defines the types and their display text. The plan is computed by [`crate::plan()`].
 
 use crate::{
     policy::{Downtime, GroupMode, GroupStrength},
@@ -11,49 +11,49 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Why a member may not accept an instance, regardless of room.
+/// The reason a member is not eligible for an instance, regardless of capacity.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Hindrance {
-    /// It does not run this architecture.
+    /// The member does not support this architecture.
     Architecture(String),
-    /// It runs no virtual machines.
+    /// The member cannot run virtual machines.
     VirtualMachines,
-    /// It is not in the cluster group that the instance was created for.
+    /// The member is not in the cluster group that the instance targets.
     ClusterGroup(String),
-    /// It lacks a role that the instance requires.
+    /// The member lacks a role that the instance requires.
     RoleMissing(String),
-    /// It has a role that the policy keeps free of instances.
+    /// The member has one of the policy's `avoid_roles`.
     RoleAvoided(String),
-    /// It lacks this storage pool.
+    /// The member lacks this storage pool.
     Pool(PoolName),
-    /// It lacks this network.
+    /// The member lacks this network.
     Network(String),
-    /// It is being drained.
+    /// The member is being drained.
     Drained,
-    /// It accepts only instances of its cluster groups.
+    /// The member accepts only instances that target one of its cluster groups.
     GroupOnly,
-    /// It accepts only instances placed by hand.
+    /// The member accepts only manually placed instances.
     Manual,
-    /// It is not online.
+    /// The member is not online.
     MemberIs(MemberState),
-    /// The engine would refuse this instance there.
+    /// The engine would reject the instance on this member.
     Barred(Bar),
 }
 
 impl fmt::Display for Hindrance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Architecture(a) => write!(f, "does not run {a}"),
-            Self::VirtualMachines => f.write_str("runs no virtual machines"),
+            Self::Architecture(a) => write!(f, "does not support the {a} architecture"),
+            Self::VirtualMachines => f.write_str("cannot run virtual machines"),
             Self::ClusterGroup(g) => write!(f, "is not in cluster group {g}"),
             Self::RoleMissing(r) => write!(f, "lacks the role {r}"),
-            Self::RoleAvoided(r) => write!(f, "has the role {r}, which the policy keeps free of instances"),
+            Self::RoleAvoided(r) => write!(f, "has the role {r}, which is in the policy's avoid_roles"),
             Self::Pool(p) => write!(f, "has no pool {p}"),
             Self::Network(n) => write!(f, "has no network {n}"),
             Self::Drained => f.write_str("is being drained"),
-            Self::GroupOnly => f.write_str("accepts only instances of its cluster groups"),
-            Self::Manual => f.write_str("accepts only instances placed by hand"),
+            Self::GroupOnly => f.write_str("accepts only instances that target its cluster groups"),
+            Self::Manual => f.write_str("accepts only manually placed instances"),
             Self::MemberIs(state) => f.write_str(match state {
                 MemberState::Online => "is online",
                 MemberState::Offline => "is offline",
@@ -65,51 +65,51 @@ impl fmt::Display for Hindrance {
     }
 }
 
-/// Why an instance cannot be moved.
+/// The reason an instance cannot be moved.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fixed {
-    /// The engine ties it to its member.
+    /// The instance depends on something local to its member, such as a host device.
     Pinned,
     /// `user.stead.pin` is set.
     PinnedBySetting,
-    /// The server cannot move it.
+    /// The engine cannot migrate the instance.
     CannotMigrate,
-    /// It runs, must be stopped for a move, and is deleted when it stops.
+    /// The instance is ephemeral, so stopping it for a move would delete it.
     Ephemeral,
-    /// Its `cluster.evacuate` has it stopped on its member.
+    /// The instance's `cluster.evacuate` setting requires it to be stopped in place.
     StopsInPlace,
-    /// Its `cluster.evacuate` has it moved only while it runs, which the server cannot do.
+    /// The instance's `cluster.evacuate` setting requires live migration, which the engine cannot perform.
     OnlyLive,
-    /// Its member is not online.
+    /// The instance's member is not online.
     MemberIs(MemberState),
-    /// Its member accepts only instances placed by hand.
+    /// The instance's member accepts only manually placed instances.
     ManualMember,
-    /// Its downtime would exceed the policy's limit.
+    /// The move would cause more downtime than the policy allows.
     Downtime(Downtime),
-    /// It was placed by hand on a member that the scheduler would not choose.
+    /// The instance was placed manually on a member that the scheduler would not choose.
     ByHand,
-    /// No other member may accept it.
+    /// No other member is eligible for the instance.
     NowhereElse,
 }
 
 impl fmt::Display for Fixed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Pinned => "it is tied to its member",
-            Self::PinnedBySetting => "user.stead.pin is set on it",
-            Self::CannotMigrate => "the server cannot move it",
-            Self::Ephemeral => "it is ephemeral: stopping it for a move would delete it",
-            Self::StopsInPlace => "its cluster.evacuate has it stay on its member",
-            Self::OnlyLive => "its cluster.evacuate allows only a live migration, which the server cannot do",
-            Self::MemberIs(MemberState::Offline) => "its member is offline",
-            Self::MemberIs(MemberState::Evacuated) => "its member is evacuated",
-            Self::MemberIs(_) => "its member is blocked",
-            Self::ManualMember => "its member accepts only instances placed by hand",
-            Self::Downtime(Downtime::Short) => "it runs, and the policy allows no downtime",
-            Self::Downtime(_) => "it runs and must be stopped for a move, which the policy does not allow",
-            Self::ByHand => "it was placed by hand on a member that the scheduler would not choose",
-            Self::NowhereElse => "no other member may accept it",
+            Self::Pinned => "the instance is tied to its member",
+            Self::PinnedBySetting => "the instance has user.stead.pin set",
+            Self::CannotMigrate => "the engine cannot migrate the instance",
+            Self::Ephemeral => "the instance is ephemeral, so stopping it for a move would delete it",
+            Self::StopsInPlace => "the instance's cluster.evacuate setting keeps it on its member",
+            Self::OnlyLive => "the instance's cluster.evacuate setting requires live migration, which the engine cannot perform",
+            Self::MemberIs(MemberState::Offline) => "the instance's member is offline",
+            Self::MemberIs(MemberState::Evacuated) => "the instance's member is evacuated",
+            Self::MemberIs(_) => "the instance's member is blocked",
+            Self::ManualMember => "the instance's member accepts only manually placed instances",
+            Self::Downtime(Downtime::Short) => "the instance is running, and the policy allows no downtime",
+            Self::Downtime(_) => "moving the instance requires stopping it, which the policy does not allow",
+            Self::ByHand => "the instance was placed manually on a member that the scheduler would not choose",
+            Self::NowhereElse => "no other member is eligible for the instance",
         })
     }
 }
@@ -118,40 +118,40 @@ impl fmt::Display for Fixed {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Violation {
-    /// An instance is on a member where it should not be.
+    /// An instance is on a member that is not suitable for it.
     Misplaced {
-        /// The instance.
+        /// The misplaced instance.
         instance: InstanceId,
-        /// The member it is on.
+        /// The instance's current member.
         member: MemberName,
-        /// Why it should not be there.
+        /// The reasons that the member is not suitable.
         why: Vec<Hindrance>,
     },
-    /// A member has promised more of a resource than it has.
+    /// A member's commitments exceed its capacity for a resource.
     Overload {
-        /// The member.
+        /// The overloaded member.
         member: MemberName,
-        /// The resource.
+        /// The overcommitted resource.
         resource: Resource,
-        /// Amount promised: MiB, or thousandths of a thread.
+        /// The committed amount, in MiB or millicores.
         promised: u64,
-        /// Amount it can promise, including overcommitment, in the same unit.
+        /// The member's capacity including overcommit, in the same unit.
         usable: u64,
     },
-    /// A strict group is not spread or compact as required.
+    /// A strict group violates its spread or compact mode.
     Group {
-        /// The group.
+        /// The affected group.
         group: GroupId,
-        /// The required mode.
+        /// The mode that the group requires.
         mode: GroupMode,
-        /// Number of pairs of its instances that violate the mode.
+        /// The number of instance pairs that violate the mode.
         pairs: u64,
     },
-    /// Instances of a group share a failure domain, which its settings forbid.
+    /// Instances share a failure domain although their group requires separate domains.
     Domains {
-        /// The group.
+        /// The affected group.
         group: GroupId,
-        /// Number of pairs of its instances that share one.
+        /// The number of instance pairs that share a failure domain.
         pairs: u64,
     },
 }
@@ -165,13 +165,13 @@ impl fmt::Display for Violation {
             }
             Self::Overload { member, resource: Resource::Cpu, promised, usable } => write!(
                 f,
-                "{member} has promised {} but has only {}",
+                "{member} has {} committed but a capacity of only {}",
                 Resource::Cpu.show(*promised),
                 Resource::Cpu.show(*usable)
             ),
             Self::Overload { member, resource, promised, usable } => write!(
                 f,
-                "{member} has promised {} of {resource} but has only {}",
+                "{member} has {} of {resource} committed but a capacity of only {}",
                 resource.show(*promised),
                 resource.show(*usable)
             ),
@@ -182,21 +182,21 @@ impl fmt::Display for Violation {
                 write!(f, "instances of the strictly compact group {group} are on different members")
             }
             Self::Domains { group, .. } => {
-                write!(f, "instances of group {group} share a failure domain, which it forbids")
+                write!(f, "instances of group {group} share a failure domain, but the group requires separate domains")
             }
         }
     }
 }
 
-/// Certainty that a violation cannot be repaired, or that an instance cannot be placed.
+/// How certain it is that a violation cannot be repaired or an instance cannot be placed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// Proved: no sequence of permitted moves does it.
+    /// It is proven that no sequence of allowed moves solves the problem.
     Impossible,
-    /// Proved: it is possible, but not together with the rest.
+    /// It is proven that the problem can be solved on its own, but not together with the others.
     AtOdds,
-    /// No solution was found; there may be one.
+    /// The search found no solution, but one may exist.
     NotFound,
 }
 
@@ -204,21 +204,21 @@ impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Impossible => "impossible",
-            Self::AtOdds => "not possible together with the rest",
+            Self::AtOdds => "conflicts with other constraints",
             Self::NotFound => "no solution found",
         })
     }
 }
 
-/// A violation that the plan does not repair, and why.
+/// A violation that the plan does not repair, with an explanation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Refusal {
-    /// The violation.
+    /// The remaining violation.
     pub violation: Violation,
-    /// Certainty that it cannot be repaired.
+    /// How certain it is that the violation cannot be repaired.
     pub verdict: Verdict,
-    /// The reason as text, with numbers.
+    /// A human-readable explanation, including the relevant amounts.
     pub why: String,
 }
 
@@ -228,21 +228,21 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Purpose of a move.
+/// The reason for a move.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Reason {
-    /// The instance must leave its member.
+    /// The instance must leave its current member.
     Misplaced,
-    /// Its member has promised too much of this resource.
+    /// The source member is overcommitted on this resource.
     Overload(Resource),
-    /// It repairs a group, fully or in part.
+    /// The move brings a group closer to its spread or compact mode.
     Group(GroupId),
-    /// It spreads a group across failure domains.
+    /// The move spreads a group across failure domains.
     Domains(GroupId),
-    /// It makes the members more even.
+    /// The move improves balance.
     Balance,
-    /// It makes room for a later move, or is one half of an exchange.
+    /// The move frees capacity for a later move, or is one half of a swap.
     MakesRoom,
 }
 
@@ -250,11 +250,11 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Misplaced => f.write_str("must leave its member"),
-            Self::Overload(r) => write!(f, "too much {r} promised"),
+            Self::Overload(r) => write!(f, "{r} overcommitted"),
             Self::Group(g) => write!(f, "group {g}"),
             Self::Domains(g) => write!(f, "group {g} across domains"),
             Self::Balance => f.write_str("balance"),
-            Self::MakesRoom => f.write_str("makes room"),
+            Self::MakesRoom => f.write_str("frees capacity"),
         }
     }
 }
@@ -265,104 +265,107 @@ impl fmt::Display for Reason {
 pub struct Move {
     /// The instance to move.
     pub instance: InstanceId,
-    /// The member it leaves.
+    /// The source member.
     pub from: MemberName,
-    /// The member it goes to.
+    /// The target member.
     pub to: MemberName,
-    /// Its downtime.
+    /// The downtime that the move causes.
     pub downtime: Downtime,
-    /// Data to copy, in MiB; none if unknown.
+    /// The amount of data to copy in MiB, or `None` if unknown.
     pub size_mib: Option<u64>,
-    /// The least to copy, in MiB, where the amount is unknown; 0 if that is unknown too.
+    /// A lower bound on the data to copy in MiB, used if `size_mib` is `None`. It is 0 if no bound is known.
     #[serde(default)]
     pub at_least_mib: u64,
-    /// The purposes of the move; never empty.
+    /// The reasons for the move. There is always at least one.
     pub reasons: Vec<Reason>,
-    /// [`Imbalance`] before the move, in millionths.
+    /// The cluster's [`Imbalance`] before the move, in parts per million.
     pub imbalance_before_ppm: u64,
-    /// [`Imbalance`] after the move, in millionths.
+    /// The cluster's [`Imbalance`] after the move, in parts per million.
     pub imbalance_after_ppm: u64,
-    /// Utilisation of the scarcest resource on the member it leaves, before and after, in millionths of the usable
-    /// amount.
+    /// The utilisation of the source member's most used resource before and after the move, in parts per million.
     pub from_level_ppm: (u64, u64),
-    /// The same for the member it goes to.
+    /// The utilisation of the target member's most used resource before and after the move, in parts per million.
     pub to_level_ppm: (u64, u64),
-    /// Numbers (from 0) of the earlier moves that must end before this one begins. Other moves may run at the same time:
-    /// a move takes its room on the target when it begins and frees its room on the source when it ends.
+    /// The zero-based indices of the moves that must finish before this one starts. All other moves may run
+    /// concurrently. A move reserves capacity on its target when it starts, and frees capacity on its source when it
+    /// finishes.
     pub after: Vec<usize>,
 }
 
-/// How uneven the members are. A member's even share of a resource is the level to which the movable load would fill all
-/// members evenly, on top of the load that cannot be moved; its overhang is the amount above that level. The imbalance is
-/// 1 + the largest overhang, as a fraction of the mean utilisation of the most used resource. 1 is even. Load in large
-/// pieces cannot be spread evenly: `bound_ppm` is a proved lower limit.
+/// A measure of how unevenly load is distributed. A value of 1 (1,000,000 ppm) is perfectly balanced.
+///
+/// A member's fair share of a resource is the utilisation that it would have if all movable load were spread evenly on
+/// top of the immovable load. Its excess is its utilisation above that share. The imbalance is 1 plus the highest
+/// excess divided by the mean utilisation of the most used resource. Large instances can make perfect balance
+/// impossible, so `bound_ppm` gives a proven lower bound.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Imbalance {
-    /// Before the plan, in millionths.
+    /// The imbalance before the plan, in parts per million.
     pub before_ppm: u64,
-    /// After the plan, in millionths.
+    /// The imbalance after the plan, in parts per million.
     pub after_ppm: u64,
-    /// Lower bound for every placement, in millionths.
+    /// A lower bound on the imbalance of any placement, in parts per million.
     pub bound_ppm: u64,
 }
 
-/// A group with violations of its mode, before or after the plan.
+/// A group that violates its mode before or after the plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupReport {
-    /// The group.
+    /// The affected group.
     pub group: GroupId,
-    /// Its mode.
+    /// Whether the group is spread or compact.
     pub mode: GroupMode,
-    /// Its strength.
+    /// Whether the mode is required or preferred.
     pub strength: GroupStrength,
-    /// Pairs of its instances that violate the mode before the plan.
+    /// The number of instance pairs that violate the mode before the plan.
     pub pairs_before: u64,
-    /// Pairs of its instances that violate the mode after the plan.
+    /// The number of instance pairs that violate the mode after the plan.
     pub pairs_after: u64,
-    /// Pairs of its instances that share a failure domain before the plan; 0 for a compact group.
+    /// The number of instance pairs that share a failure domain before the plan. Always 0 for a compact group.
     #[serde(default)]
     pub domain_pairs_before: u64,
-    /// Pairs of its instances that share a failure domain after the plan.
+    /// The number of instance pairs that share a failure domain after the plan.
     #[serde(default)]
     pub domain_pairs_after: u64,
 }
 
-/// A problem with the settings of instances, or with a member.
+/// A warning about instance settings or a member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Finding {
-    /// A value is invalid; it counts as not set (for `user.stead.pin`: as set).
+    /// A setting has an invalid value and is treated as unset. An invalid `user.stead.pin` is treated as true.
     BadSetting {
-        /// The instance.
+        /// The instance that has the setting.
         instance: InstanceId,
-        /// The key.
+        /// The configuration key.
         key: String,
-        /// The value.
+        /// The invalid value.
         value: String,
     },
-    /// A member is offline: its instances stay, and what it has and promises is not counted.
+    /// A member is offline. Its instances are not moved, and its capacity and load are ignored.
     Offline {
-        /// The member.
+        /// The offline member.
         member: MemberName,
-        /// How many instances it has.
+        /// The number of instances on the member.
         instances: usize,
     },
     /// The plan moves instances that Terraform manages.
     Terraform {
-        /// The instances.
+        /// The Terraform-managed instances that the plan moves.
         instances: Vec<InstanceId>,
     },
-    /// Instances of a group set different values; spread wins over compact, strict over preferred.
+    /// Instances in a group have conflicting settings. `spread` overrides `compact`, and `strict` overrides
+    /// `preferred`.
     GroupDisagrees {
-        /// The group.
+        /// The affected group.
         group: GroupId,
-        /// The key.
+        /// The configuration key with conflicting values.
         key: String,
-        /// An instance with the value that is used.
+        /// An instance whose value is used.
         one: InstanceId,
-        /// An instance with another value.
+        /// An instance whose value is ignored.
         other: InstanceId,
     },
 }
@@ -375,31 +378,32 @@ impl fmt::Display for Finding {
             }
             Self::Offline { member, instances: 0 } => write!(f, "{member} is offline"),
             Self::Offline { member, instances: 1 } => {
-                write!(f, "{member} is offline: its instance stays, and is not counted")
+                write!(f, "{member} is offline, so its instance is neither moved nor counted")
             }
             Self::Offline { member, instances } => {
-                write!(f, "{member} is offline: its {instances} instances stay, and are not counted")
+                write!(f, "{member} is offline, so its {instances} instances are neither moved nor counted")
             }
             Self::Terraform { instances } => write!(
                 f,
-                "Terraform manages {}: if its configuration has a target, the next apply may destroy it and create it anew; \
-                 user.stead.pin in that configuration prevents the move",
+                "Terraform manages {}: if the Terraform configuration sets a target, the next apply may \
+                 destroy and recreate a moved instance; set user.stead.pin in that configuration to \
+                 prevent the move",
                 listed(instances)
             ),
             Self::GroupDisagrees { group, key, one, other } => {
                 write!(
                     f,
-                    "group {group}: {one} and {other} have different values of {key}; that of {one} is used"
+                    "group {group}: {one} and {other} have different values for {key}; using the value from {one}"
                 )
             }
         }
     }
 }
 
-/// How many names a text lists.
+/// Maximum number of names to list in a message.
 const LISTED: usize = 3;
 
-/// Names as text: `a, b, c and 7 more`.
+/// Formats names as `a, b, c and 7 more`.
 fn listed(instances: &[InstanceId]) -> String {
     let names: Vec<String> = instances.iter().take(LISTED).map(ToString::to_string).collect();
     match instances.len().saturating_sub(LISTED) {
@@ -408,27 +412,27 @@ fn listed(instances: &[InstanceId]) -> String {
     }
 }
 
-/// The state before and after the plan.
+/// A comparison of the cluster before and after the plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Report {
-    /// How uneven the members are.
+    /// The imbalance before and after the plan.
     pub imbalance: Imbalance,
-    /// Violations before the plan.
+    /// The violations that exist before the plan.
     pub violations: Vec<Violation>,
-    /// Violations that remain after the plan.
+    /// The violations that remain after the plan.
     pub refusals: Vec<Refusal>,
-    /// Groups with violations of their mode, strict or preferred, before or after the plan.
+    /// The strict and preferred groups that violate their mode before or after the plan.
     pub groups: Vec<GroupReport>,
-    /// Problems with settings.
+    /// Warnings about instance settings and members.
     pub findings: Vec<Finding>,
 }
 
-/// Ordered moves, and their effect.
+/// An ordered list of moves, with a report on their effect.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// The moves in order; each is possible once the earlier ones are done.
+    /// The moves in execution order. Each move is valid once the earlier ones have finished.
     pub moves: Vec<Move>,
     /// The effect of the moves, and the remaining violations.
     pub report: Report,

@@ -1,7 +1,8 @@
 //! Computes a plan from a snapshot and a policy.
 //!
-//! Owns the order of the phases, and the guarantee that a second plan after the first has no moves. Does not own the
-//! phases.
+//! This module runs the phases in order: repair violations, apply group preferences, balance, and reduce the cost of
+//! moves. It repeats them until nothing improves, which guarantees that planning again after a plan is applied yields
+//! no moves. Each phase is implemented in a submodule.
 
 use crate::{
     audit::{Breach, breaches},
@@ -19,17 +20,17 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// Limit on the rounds through all phases. Each round starts from the result of the last; usually the second changes
-/// nothing.
+/// Maximum number of rounds through all phases. Each round starts from the previous result, and the second one usually
+/// changes nothing.
 const ROUNDS: usize = 32;
 
-/// How many end points are tried when a plan is cut to `max_moves`: after each of its last moves.
+/// When a plan is truncated to `max_moves`, each of the last this many moves is considered as the end of the plan.
 const LAST: usize = 64;
 
-/// Computes a plan.
+/// Computes the moves that repair violations and balance the cluster.
 ///
 /// # Errors
-/// The snapshot is inconsistent.
+/// Fails if the snapshot is inconsistent.
 pub fn plan(snapshot: &Snapshot, policy: &Policy) -> Result<Plan, SnapshotError> {
     snapshot.check()?;
     let p = Problem::new(snapshot, policy);
@@ -37,14 +38,14 @@ pub fn plan(snapshot: &Snapshot, policy: &Policy) -> Result<Plan, SnapshotError>
     Ok(Planner { p: &p, levels: &levels, begin: Vec::new(), exact: None }.run())
 }
 
-/// Context of a planning run.
+/// The state of one planning run.
 #[derive(Debug)]
 struct Planner<'p> {
     p: &'p Problem<'p>,
     levels: &'p Levels,
-    /// The violations at the beginning.
+    /// The violations in the initial placement.
     begin: Vec<Breach>,
-    /// Result of the exhaustive search from the beginning.
+    /// The result of the exhaustive search from the initial placement, if it ran.
     exact: Option<Exact>,
 }
 
@@ -54,7 +55,7 @@ impl<'p> Planner<'p> {
         self.begin = breaches(&State::new(p, self.levels, &p.start));
         let (mut at, mut steps) = (p.start.clone(), Vec::new());
         for round in 0..ROUNDS {
-            // As a plan that begins here: instances that were moved may now be tied to their members.
+            // Plan as if from scratch, because a moved instance may not be movable from its new member.
             let here = p.begun_at(&at);
             let Some(more) = round_from(&here, self.levels, (round == 0).then_some(&mut self.exact)) else {
                 break;
@@ -72,7 +73,8 @@ impl<'p> Planner<'p> {
         self.report(&steps)
     }
 
-    /// A placement that is as good and costs less, or this one, and the moves to it.
+    /// Searches for an equally good placement that is cheaper to reach. Returns the chosen placement and the moves that
+    /// lead to it.
     fn fewer(&self, at: Vec<u32>, steps: Vec<Step>) -> (Vec<u32>, Vec<Step>) {
         let p = self.p;
         let begin = || State::new(p, self.levels, &p.start);
@@ -80,7 +82,8 @@ impl<'p> Planner<'p> {
         let mut state = State::new(p, self.levels, &at);
         let standing = Standing::of(&state);
         economy::save(&mut state);
-        // The planner's own sequence of moves is always possible.
+        // If no direct order exists, fall back to the order in which the planner found the moves, which is always
+        // valid.
         let steps =
             schedule::schedule(&mut begin(), &at).unwrap_or_else(|| schedule::shorten(&mut begin(), steps));
         let after = Standing::of(&state);
@@ -94,7 +97,7 @@ impl<'p> Planner<'p> {
         (at, steps)
     }
 
-    /// Cuts the plan to at most `most` moves, and to fewer if fewer are as good.
+    /// Truncates the plan to the best prefix of at most `max` moves, preferring the shorter of equally good prefixes.
     fn cut(&self, steps: &mut Vec<Step>, most: usize) {
         if steps.len() <= most {
             return;
@@ -115,8 +118,8 @@ impl<'p> Planner<'p> {
         steps.truncate(count);
     }
 
-    /// Whether there is no new or larger violation than at the beginning: a strictly compact group may be split in the
-    /// middle of a plan, but not at its end.
+    /// Returns true if no violation is new or larger than in the initial placement. A strictly compact group may be
+    /// split during a plan, but not at its end.
     fn is_no_worse(&self, state: &State<'_>) -> bool {
         let begin = State::new(self.p, self.levels, &self.p.start);
         breaches(state).into_iter().all(|a| self.begin.contains(&a) && a.amount(state) <= a.amount(&begin))
@@ -204,12 +207,12 @@ impl<'p> Planner<'p> {
         if refusal.verdict != Verdict::Impossible && self.p.policy.max_moves.is_some_and(|most| moves >= most)
         {
             refusal.verdict = Verdict::NotFound;
-            refusal.why = format!("the plan has reached max_moves; {}", refusal.why);
+            refusal.why = format!("the plan reached max_moves; {}", refusal.why);
         }
         refusal
     }
 
-    /// The purposes of a move.
+    /// Returns the reasons for a move.
     fn reasons(&self, state: &State<'_>, i: u32, from: u32, to: u32) -> Vec<Reason> {
         let p = self.p;
         let demand = p.demand_of(i as usize);
@@ -245,15 +248,17 @@ impl<'p> Planner<'p> {
     }
 }
 
-/// The moves from the beginning of a problem to a better placement; none if no better one is found. In small cases an exhaustive
-/// search comes first where `exact` is given, which takes its result.
+/// Runs all phases once. Returns the moves to a better placement, or `None` if none was found.
+///
+/// If `exact` is given and the heuristics leave violations in a small cluster, the exhaustive search also runs and its
+/// result is stored there.
 fn round_from(p: &Problem<'_>, levels: &Levels, exact: Option<&mut Option<Exact>>) -> Option<Vec<Step>> {
     let mut state = State::new(p, levels, &p.start);
     let before = Standing::of(&state);
     if !breaches(&state).is_empty() {
         repair::repair(&mut state);
         let left = breaches(&state);
-        // A later round would not find more.
+        // Run the exhaustive search only in the first round. Later rounds could not find anything more.
         if let Some(exact) = exact.filter(|_| !left.is_empty()) {
             let mut small = State::new(p, levels, &p.start);
             if let Some(found) = exact::search(&mut small) {
@@ -278,7 +283,7 @@ fn round_from(p: &Problem<'_>, levels: &Levels, exact: Option<&mut Option<Exact>
     Standing::of(&state).is_better(&before).then_some(state.journal)
 }
 
-/// Utilisation of a member's scarcest resource, in millionths.
+/// Returns the utilisation of a member's most used resource, in parts per million.
 fn level_ppm(state: &State<'_>, m: u32) -> u64 {
     let usable = state.p.usable_of(m as usize).iter();
     usable
@@ -289,7 +294,7 @@ fn level_ppm(state: &State<'_>, m: u32) -> u64 {
         .unwrap_or(0)
 }
 
-/// Tracks the imbalance of a changing placement.
+/// Tracks the imbalance incrementally as instances move.
 #[derive(Debug)]
 struct Gauge {
     of: Vec<u64>,

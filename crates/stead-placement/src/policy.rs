@@ -1,7 +1,7 @@
-//! The operator's policy for placement: ratios, weights, tolerance, and limits on moves.
+//! The placement policy: overcommit ratios, balance weights, tolerance and limits on moves.
 //!
-//! Owns the shape, defaults and checks of the policy file, and the amounts committed to an instance under a policy. Does
-//! not plan.
+//! This module defines the policy file's format, defaults and validation, and computes how much of each resource an
+//! instance is committed.
 
 use crate::snapshot::{Amounts, Instance, InstanceKind, Member, MemberName, Workload};
 use serde::{Deserialize, Serialize};
@@ -12,86 +12,86 @@ use stead_model::{SpecError, text};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PerResource {
-    /// For memory.
+    /// The percentage for memory.
     pub memory: u32,
-    /// For processor threads.
+    /// The percentage for CPU.
     pub cpu: u32,
-    /// For each storage pool that is local to a member.
+    /// The percentage for each member-local storage pool.
     pub disk: u32,
 }
 
-/// Memory and processor promised to an instance.
+/// The memory and CPU reserved for an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Commitment {
     /// Memory in MiB.
     pub memory_mib: u64,
-    /// Thousandths of a processor thread.
+    /// CPU in millicores (thousandths of a hardware thread).
     pub cpu_milli: u64,
 }
 
-/// Amounts committed to an instance whose `limits.memory` or `limits.cpu` is not set.
+/// How to size an instance that does not set `limits.memory` or `limits.cpu`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Unlimited {
-    /// [`Policy::container`] or [`Policy::virtual_machine`].
+    /// Use [`Policy::container`] or [`Policy::virtual_machine`].
     Default,
-    /// The measured usage of a container, or the default if nothing was measured. A virtual machine has a fixed size, also
-    /// without limits.
+    /// Use a container's measured usage, falling back to the default. Virtual machines always use the default, because
+    /// they have a fixed size even without limits.
     Measured,
 }
 
-/// Whether memory and processor of a stopped instance count. Its disk always counts.
+/// Whether stopped instances count towards memory and CPU commitments. Their disks always count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stopped {
-    /// They count: it may be started at any moment.
+    /// Count stopped instances, because they may be started at any time.
     Count,
-    /// They do not count.
+    /// Ignore the memory and CPU of stopped instances.
     Ignore,
 }
 
-/// Longest downtime of a running instance in a move. Ordered: each value allows the earlier ones too.
+/// The downtime that a move causes. The values are ordered, so allowing one also allows the shorter ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Downtime {
-    /// No downtime: a live migration, or the instance is stopped anyway.
+    /// No downtime, because the move is a live migration or the instance is already stopped.
     None,
-    /// While the last changes are copied.
+    /// The instance is stopped only while the last changes are copied.
     Short,
-    /// While the whole instance is copied.
+    /// The instance is stopped for the entire copy.
     Full,
 }
 
-/// How a group of instances is to be placed.
+/// How a group's instances are distributed across members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupMode {
-    /// Each instance on a different member.
+    /// Place each instance on a different member (anti-affinity).
     Spread,
-    /// All instances on one member.
+    /// Place all instances on the same member (affinity).
     Compact,
 }
 
-/// How binding the mode of a group is.
+/// Whether a group's mode is required or preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupStrength {
-    /// A rule: no move or placement may break it.
+    /// A hard constraint that no move or placement may violate.
     Strict,
-    /// A preference, followed as far as there is room.
+    /// A soft constraint that is followed where capacity allows.
     Preferred,
 }
 
-/// Defaults for groups whose instances do not set mode or strength.
+/// The defaults for groups whose instances do not specify these settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupDefaults {
-    /// Default of `user.stead.group.mode`.
+    /// The default for `user.stead.group.mode`.
     pub mode: GroupMode,
-    /// Default of `user.stead.group.strength`.
+    /// The default for `user.stead.group.strength`.
     pub strength: GroupStrength,
-    /// Default of `user.stead.group.domains`.
+    /// The default for `user.stead.group.domains`.
     #[serde(default = "preferred")]
     pub domains: GroupStrength,
 }
@@ -100,53 +100,53 @@ fn preferred() -> GroupStrength {
     GroupStrength::Preferred
 }
 
-/// The policy. Every key may be left out; unknown keys are errors.
+/// A placement policy. All keys are optional, and unknown keys are rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Policy {
-    /// Share of a member's resources that may be promised.
+    /// How much of each resource may be committed, as a percentage of the member's physical amount.
     pub overcommit_percent: PerResource,
-    /// Weight of a resource in balance; a resource with 0 is not balanced.
+    /// The weight of each resource in the balance calculation. A resource with weight 0 is not balanced.
     pub weight_percent: PerResource,
-    /// Amounts that count if no limit is set.
+    /// How to size instances that have no limits.
     pub unlimited: Unlimited,
-    /// Amounts of a container without limits.
+    /// The default commitment for a container without limits.
     pub container: Commitment,
-    /// Amounts of a virtual machine without limits; the defaults are the engines'.
+    /// The default commitment for a virtual machine without limits. It defaults to the engines' VM size.
     pub virtual_machine: Commitment,
-    /// Whether stopped instances count.
+    /// Whether stopped instances count towards memory and CPU commitments.
     pub stopped: Stopped,
-    /// Defaults of groups.
+    /// The default group settings.
     pub group: GroupDefaults,
-    /// Cluster groups that are failure domains, for members that do not name one themselves; the first that a member is in
-    /// counts.
+    /// Cluster groups to treat as failure domains for members that do not set their own. A member's domain is the first
+    /// listed group that it belongs to.
     pub domain_groups: Vec<String>,
-    /// How far a member may be above its even share before instances are moved for balance, in per cent of the cluster's
-    /// level.
+    /// How far a member may exceed its fair share before instances are moved for balance, as a percentage of the
+    /// cluster's mean utilisation.
     pub tolerance_percent: u32,
-    /// Least gain of a move (or an exchange) for balance, in the same measure. A move that brings a member within the
-    /// tolerance may gain less.
+    /// The minimum improvement for a balancing move or swap, in the same unit as `tolerance_percent`. It does not apply
+    /// to a move that brings a member within the tolerance.
     pub least_gain_percent: u32,
-    /// Limit on the moves of a plan.
+    /// The maximum number of moves in a plan. Unlimited by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_moves: Option<usize>,
-    /// Longest downtime of running instances.
+    /// The maximum downtime that a move may cause for a running instance.
     pub downtime: Downtime,
-    /// Members to drain: all instances must leave them.
+    /// The members to move all instances off.
     pub drain: BTreeSet<MemberName>,
-    /// Members with one of these roles accept no instances.
+    /// Members with any of these roles do not accept instances.
     pub avoid_roles: BTreeSet<String>,
 }
 
 impl Default for Policy {
     fn default() -> Self {
         Self {
-            // Processors can be time-shared, memory and disk cannot.
+            // CPU can be time-shared, so it is safe to overcommit. Memory and disk are not.
             overcommit_percent: PerResource { memory: 100, cpu: 400, disk: 100 },
-            // A full disk is as bad as full memory, but uneven disks matter less than uneven memory.
+            // Uneven disk usage matters less than uneven memory usage. Capacity limits apply regardless of weight.
             weight_percent: PerResource { memory: 100, cpu: 100, disk: 50 },
             unlimited: Unlimited::Measured,
-            // A Debian container with one service.
+            // The typical size of a Debian container that runs one service.
             container: Commitment { memory_mib: 512, cpu_milli: 500 },
             virtual_machine: Commitment { memory_mib: 1024, cpu_milli: 1000 },
             stopped: Stopped::Count,
@@ -156,7 +156,7 @@ impl Default for Policy {
                 domains: GroupStrength::Preferred,
             },
             domain_groups: Vec::new(),
-            // Nobody notices a smaller difference, and each move has a cost.
+            // A smaller imbalance is not noticeable and does not justify the cost of a move.
             tolerance_percent: 5,
             least_gain_percent: 1,
             max_moves: None,
@@ -167,34 +167,34 @@ impl Default for Policy {
     }
 }
 
-/// Measured usage is rounded up to a multiple of these, so that instances are not moved because of small changes of it.
+/// Measured usage is rounded up to a multiple of these amounts, so that small fluctuations do not cause moves.
 pub const STEP: Commitment = Commitment { memory_mib: 256, cpu_milli: 250 };
 
-/// Limit on overcommit ratios, weights and tolerances.
+/// The maximum value for overcommit ratios, weights and tolerances.
 pub const MAX_PERCENT: u32 = 10_000;
 
 impl Policy {
-    /// Parses and checks a policy (YAML or JSON).
+    /// Parses and validates a policy in YAML or JSON.
     ///
     /// # Errors
-    /// Malformed text, unknown keys, or invalid numbers; with file, line and key.
+    /// Fails on syntax errors, unknown keys and out-of-range values. The error includes the file, line and key.
     pub fn from_yaml(file: &str, yaml: &str) -> Result<Self, SpecError> {
         let policy: Self = text::from_yaml(file, yaml)?;
         policy.check().map_err(|(key, message)| SpecError::about(file, yaml, key, message))?;
         Ok(policy)
     }
 
-    /// Checks its numbers.
+    /// Validates the policy's numeric values.
     ///
     /// # Errors
-    /// The first key with an invalid number, and what is wrong with it.
+    /// Returns the first invalid key and a description of the problem.
     pub fn check(&self) -> Result<(), (&'static str, String)> {
         let (o, w) = (self.overcommit_percent, self.weight_percent);
         for (key, percent) in [("memory", o.memory), ("cpu", o.cpu), ("disk", o.disk)] {
             if percent == 0 || percent > MAX_PERCENT {
                 return Err((
                     "overcommit_percent",
-                    format!("{key}: {percent} is not between 1 and {MAX_PERCENT} per cent"),
+                    format!("{key}: must be between 1 and {MAX_PERCENT}, got {percent}"),
                 ));
             }
         }
@@ -202,7 +202,7 @@ impl Policy {
             if percent > MAX_PERCENT {
                 return Err((
                     "weight_percent",
-                    format!("{key}: {percent} is more than {MAX_PERCENT} per cent"),
+                    format!("{key}: must be at most {MAX_PERCENT}, got {percent}"),
                 ));
             }
         }
@@ -213,7 +213,7 @@ impl Policy {
             [("tolerance_percent", self.tolerance_percent), ("least_gain_percent", self.least_gain_percent)]
         {
             if percent > MAX_PERCENT {
-                return Err((key, format!("{percent} is more than {MAX_PERCENT} per cent")));
+                return Err((key, format!("must be at most {MAX_PERCENT}, got {percent}")));
             }
         }
         for (key, c) in [("container", self.container), ("virtual_machine", self.virtual_machine)] {
@@ -227,13 +227,13 @@ impl Policy {
         Ok(())
     }
 
-    /// The failure domain of a member, if it is known.
+    /// Returns a member's failure domain, if it has one.
     pub fn domain_of<'a>(&'a self, member: &'a Member) -> Option<&'a str> {
         let group = || self.domain_groups.iter().find(|g| member.cluster_groups.contains(*g));
         member.domain.as_deref().or_else(|| group().map(String::as_str))
     }
 
-    /// Amounts committed to an existing instance.
+    /// Returns the memory and CPU committed to an existing instance.
     pub fn committed(&self, instance: &Instance) -> Commitment {
         if !(instance.running || instance.resumes) && self.stopped == Stopped::Ignore {
             return Commitment { memory_mib: 0, cpu_milli: 0 };
@@ -241,7 +241,7 @@ impl Policy {
         self.asked(&instance.workload, instance.measured)
     }
 
-    /// Amounts committed to a workload, given its measured usage.
+    /// Returns the memory and CPU that a workload requires, given its measured usage.
     pub fn asked(&self, workload: &Workload, measured: Amounts) -> Commitment {
         let default = match workload.kind {
             InstanceKind::Container => self.container,
@@ -272,7 +272,7 @@ mod tests {
         assert!(error("tolerance: 3\n").contains("unknown key \"tolerance\""), "{}", error("tolerance: 3\n"));
         assert_eq!(
             error("overcommit_percent: { memory: 0, cpu: 1, disk: 1 }\n"),
-            "p.yaml:1: overcommit_percent: memory: 0 is not between 1 and 10000 per cent"
+            "p.yaml:1: overcommit_percent: memory: must be between 1 and 10000, got 0"
         );
         assert!(
             error("weight_percent: { memory: 0, cpu: 0, disk: 0 }\n").contains("nothing would be balanced")

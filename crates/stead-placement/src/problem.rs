@@ -1,7 +1,8 @@
-//! Snapshot and policy as numbered tables, in an order that does not depend on theirs.
+//! Converts a snapshot and a policy into indexed tables. Indices follow name order, so results do not depend on the
+//! order of the input.
 //!
-//! Owns the demand of each instance, the members it may be on, whether it may be moved, and the groups. Makes no choices:
-//! the planner does.
+//! The tables hold each instance's demand, eligible members, movability and group. All placement decisions are left to
+//! the planner.
 
 use crate::{
     plan::{Finding, Fixed, Hindrance},
@@ -18,19 +19,19 @@ use std::{
     fmt,
 };
 
-/// Usable amount that is not counted: that of an offline member, of a shared pool, or of a pool that the member lacks (a
-/// hindrance, not a lack of room).
+/// The capacity value for a resource that is not tracked: on an offline member, in a shared pool, or in a pool that the
+/// member lacks. A missing pool makes the member ineligible instead of full.
 pub const UNCOUNTED: u64 = u64::MAX;
 
-/// A resource of members.
+/// A resource that members provide to instances.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Resource {
     /// Memory, in MiB.
     Memory,
-    /// Processor threads, in thousandths.
+    /// CPU, in millicores (thousandths of a hardware thread).
     Cpu,
-    /// A storage pool, in MiB.
+    /// Space in a storage pool, in MiB.
     Disk(PoolName),
 }
 
@@ -45,7 +46,7 @@ impl fmt::Display for Resource {
 }
 
 impl Resource {
-    /// An amount of it as text: `1.5 GiB`, `0.5 CPUs`.
+    /// Formats an amount of this resource, such as `1.5 GiB` or `0.5 CPUs`.
     pub fn show(&self, amount: u64) -> String {
         match self {
             Self::Cpu => format!("{} CPUs", amount as f64 / 1000.0),
@@ -60,7 +61,7 @@ fn round(amount: u64, unit: u64) -> f64 {
     (amount as f64 / unit as f64 * 100.0).round() / 100.0
 }
 
-/// A set of members.
+/// A bit set of member indices.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Bits(Vec<u64>);
 
@@ -71,15 +72,13 @@ impl Bits {
     fn insert(&mut self, m: usize) {
         self.0[m / 64] |= 1 << (m % 64);
     }
-    /// Whether the set contains `m`.
     pub fn has(&self, m: usize) -> bool {
         self.0[m / 64] >> (m % 64) & 1 == 1
     }
-    /// Number of members in the set.
     pub fn len(&self) -> usize {
         self.0.iter().map(|w| w.count_ones() as usize).sum()
     }
-    /// The members, in order.
+    /// Iterates over the member indices in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = usize> + '_ {
         self.0.iter().enumerate().flat_map(|(n, &word)| {
             std::iter::successors((word != 0).then_some(word), |w| {
@@ -89,46 +88,41 @@ impl Bits {
             .map(move |w| n * 64 + w.trailing_zeros() as usize)
         })
     }
-    /// The intersection with another set.
     pub fn and(&self, other: &Self) -> Self {
         Self(self.0.iter().zip(&other.0).map(|(a, b)| a & b).collect())
     }
-    /// Whether `other` contains every member of this set.
     pub fn within(&self, other: &Self) -> bool {
         self.0.iter().zip(&other.0).all(|(a, b)| a & !b == 0)
     }
 }
 
-/// Members for instances with the same requirements.
+/// The suitable members for a class of instances with identical requirements.
 #[derive(Debug, Clone)]
 pub struct Class {
-    /// Members that may accept them.
+    /// The members that such an instance may be moved to.
     pub enter: Bits,
-    /// Members on which they may stay if they are there already.
+    /// The members that such an instance may remain on if it is already there.
     pub stay: Bits,
 }
 
-/// A group, with the mode and strength that result from its instances' settings.
+/// A placement group, with the effective settings derived from its instances.
 #[derive(Debug, Clone)]
 pub struct Group {
-    /// Its project and name.
     pub id: GroupId,
-    /// Spread or compact.
     pub mode: GroupMode,
-    /// Strict or preferred.
     pub strength: GroupStrength,
-    /// The same for its spread across failure domains.
+    /// Whether spreading across failure domains is required or preferred.
     pub domains: GroupStrength,
-    /// Numbers of its instances, in order.
+    /// The indices of the group's instances, in ascending order.
     pub instances: Vec<u32>,
 }
 
-/// Pairs of a group's instances that are against its mode. Ordered: failure domains count before members.
+/// Counts the instance pairs that violate a group's mode. In comparisons, failure domains take precedence over members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Pairs {
-    /// Those that share a failure domain; 0 for a compact group.
+    /// Pairs that share a failure domain. Always 0 for a compact group.
     pub domain: u64,
-    /// Those on one member or, of a compact group, on two.
+    /// Pairs that share a member or, for a compact group, pairs that do not.
     pub member: u64,
 }
 
@@ -139,20 +133,18 @@ impl std::iter::Sum for Pairs {
 }
 
 impl Group {
-    /// Whether its instances must be in different failure domains.
+    /// Returns true if the group's instances must be in different failure domains.
     pub fn strictly_across_domains(&self) -> bool {
         self.domains == GroupStrength::Strict && self.mode == GroupMode::Spread
     }
-    /// Whether it is strict and spread.
     pub fn strictly_spread(&self) -> bool {
         self.strength == GroupStrength::Strict && self.mode == GroupMode::Spread
     }
-    /// Whether it is strict and compact.
     pub fn strictly_compact(&self) -> bool {
         self.strength == GroupStrength::Strict && self.mode == GroupMode::Compact
     }
-    /// Pairs of its instances that are against its mode, given the number of instances on each member, with the member's
-    /// failure domain.
+    /// Counts the violating pairs. `counts` yields the failure domain and the number of group instances for each
+    /// member.
     pub fn violating_pairs(&self, counts: impl Iterator<Item = (u32, u64)>) -> Pairs {
         let pairs = |n: u64| n * n.saturating_sub(1) / 2;
         let (mut within, mut together) = (BTreeMap::<u32, u64>::new(), 0);
@@ -167,47 +159,45 @@ impl Group {
     }
 }
 
-/// The tables. Members and instances are numbered in the order of their names.
+/// A placement problem as indexed tables. Members and instances are indexed in name order.
 #[derive(Debug, Clone)]
 pub struct Problem<'a> {
-    /// The policy.
     pub policy: &'a Policy,
-    /// Members, ordered by name.
+    /// The members, sorted by name.
     pub members: Vec<&'a Member>,
-    /// The number of each member's failure domain. A member of unknown domain is one by itself.
+    /// Each member's failure domain index. A member without a known domain gets its own.
     pub domain: Vec<u32>,
-    /// Instances, ordered by project and name.
+    /// The instances, sorted by project and name.
     pub instances: Vec<&'a Instance>,
-    /// Memory, processor, and each pool that is local to some member.
+    /// Memory, CPU, and every pool that is local to at least one member.
     pub resources: Vec<Resource>,
-    /// Amount of each resource that each member can promise, including overcommitment; [`UNCOUNTED`] if not counted.
+    /// The capacity per member and resource, including overcommit, or [`UNTRACKED`].
     pub usable: Vec<u64>,
-    /// Amount of each resource committed to each instance.
+    /// The demand per instance and resource.
     pub demand: Vec<u64>,
-    /// Each instance's class.
+    /// Each instance's index into `classes`.
     pub class: Vec<u32>,
-    /// The classes.
     pub classes: Vec<Class>,
-    /// Whether each member takes part: it is online, scheduled by the engine and not being drained.
+    /// Whether each member can receive instances: it is online, schedulable and not being drained.
     pub receives: Vec<bool>,
-    /// Why each instance cannot be moved; none if it can.
+    /// The reason each instance cannot be moved, or `None` if it can.
     pub fixed: Vec<Option<Fixed>>,
-    /// Whether each instance must leave the member it starts on.
+    /// Whether each instance must leave its initial member.
     pub must_leave: Vec<bool>,
-    /// Cost of moving each instance: MiB to copy, plus a price of its downtime in MiB.
+    /// The cost of moving each instance: the MiB to copy, plus a downtime penalty in MiB.
     pub cost: Vec<u64>,
-    /// Each instance's group.
+    /// Each instance's index into `groups`, if it is in a group.
     pub group: Vec<Option<u32>>,
-    /// The groups, ordered by project and name.
+    /// The groups, sorted by project and name.
     pub groups: Vec<Group>,
-    /// The member each instance starts on.
+    /// Each instance's initial member.
     pub start: Vec<u32>,
-    /// Problems with settings.
+    /// Warnings about instance settings and offline members.
     pub findings: Vec<Finding>,
 }
 
 impl<'a> Problem<'a> {
-    /// Builds the tables of a checked snapshot.
+    /// Builds the tables. The snapshot must already have been validated.
     pub fn new(snapshot: &'a Snapshot, policy: &'a Policy) -> Self {
         let mut members: Vec<&Member> = snapshot.members.iter().collect();
         members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
@@ -272,7 +262,7 @@ impl<'a> Problem<'a> {
         problem
     }
 
-    /// The same problem with instances starting on the members `at`.
+    /// Returns a copy of the problem with `at` as the initial placement.
     pub fn begun_at(&self, at: &[u32]) -> Self {
         let mut there = self.clone();
         there.start = at.to_vec();
@@ -285,32 +275,33 @@ impl<'a> Problem<'a> {
         there
     }
 
-    /// Number of resources.
+    /// Returns the number of resources, which is the row width of the per-resource tables.
     pub fn width(&self) -> usize {
         self.resources.len()
     }
 
-    /// The demand of an instance, by resource.
+    /// Returns an instance's demand per resource.
     pub fn demand_of(&self, i: usize) -> &[u64] {
         &self.demand[i * self.width()..][..self.width()]
     }
 
-    /// The amounts a member can promise, by resource.
+    /// Returns a member's capacity per resource.
     pub fn usable_of(&self, m: usize) -> &[u64] {
         &self.usable[m * self.width()..][..self.width()]
     }
 
-    /// Whether a resource is a shared pool on a member: instances may use it there, but its use is not counted.
+    /// Returns true if resource `r` is a shared pool on member `m`. Instances can use such a pool, but its space is not
+    /// tracked.
     pub fn is_shared(&self, m: usize, r: usize) -> bool {
         matches!(&self.resources[r], Resource::Disk(pool) if self.members[m].pools_mib.get(pool) == Some(&None))
     }
 
-    /// Whether a member may accept an instance, regardless of room.
+    /// Returns true if member `m` is eligible for instance `i`, ignoring capacity.
     pub fn may_enter(&self, i: usize, m: usize) -> bool {
         self.classes[self.class[i] as usize].enter.has(m)
     }
 
-    /// Downtime of an instance in a move.
+    /// Returns the downtime that moving instance `i` causes.
     pub fn downtime(&self, i: usize) -> Downtime {
         downtime(self.instances[i])
     }
@@ -354,7 +345,7 @@ impl<'a> Problem<'a> {
         if downtime > self.policy.downtime {
             return Some(Fixed::Downtime(downtime));
         }
-        // Somebody placed it on a member that the engine's scheduler would not choose.
+        // The engine's scheduler would not choose this member, so the instance was placed there manually.
         if !must_leave && !enter.has(m) {
             return Some(Fixed::ByHand);
         }
@@ -400,8 +391,11 @@ impl<'a> Problem<'a> {
     }
 }
 
-/// The least value set by a group's instances (spread before compact, strict before preferred), an instance that sets it
-/// and one that sets another value (the same instance twice if they agree). None if no instance sets a value.
+/// Resolves a group setting to the lowest value that any instance sets, so spread overrides compact and strict
+/// overrides preferred.
+///
+/// Returns the value, an instance that sets it, and an instance that disagrees (the same instance if none does).
+/// Returns `None` if no instance sets a value.
 fn agreed<T: Ord + Copy>(
     settings_of: &[InstanceSettings],
     instances: &[u32],
@@ -413,16 +407,16 @@ fn agreed<T: Ord + Copy>(
     Some((least, one, other))
 }
 
-/// Price of a stop. The true price of downtime is unknown; a stop is made as expensive as copying 64 GiB, so that of two
-/// moves with the same gain, the one without interruption is chosen.
+/// The cost penalty for stopping an instance. The real cost of downtime is unknown. Rating it like a 64 GiB copy makes
+/// the planner prefer a move without downtime when the gain is equal.
 const STOP_MIB: u64 = 64 << 10;
-/// Price of a short interruption.
+/// The cost penalty for a short interruption.
 const PAUSE_MIB: u64 = 1 << 10;
 
-/// Price of a copy of unknown size: the engines' default size of a root disk that needs one.
+/// The assumed cost of a copy of unknown size. It matches the engines' default root disk size.
 const UNKNOWN_MIB: u64 = 10 << 10;
 
-/// Cost of moving an instance.
+/// Returns the cost of moving an instance, in MiB.
 fn cost(instance: &Instance) -> u64 {
     let downtime = match downtime(instance) {
         Downtime::None => 0,
@@ -432,7 +426,7 @@ fn cost(instance: &Instance) -> u64 {
     instance.size_mib.unwrap_or(UNKNOWN_MIB.max(instance.at_least_mib)) + downtime
 }
 
-/// Downtime of an instance in a move.
+/// Returns the downtime that moving an instance causes.
 fn downtime(instance: &Instance) -> Downtime {
     match instance.migration {
         _ if !instance.running => Downtime::None,
@@ -442,7 +436,7 @@ fn downtime(instance: &Instance) -> Downtime {
     }
 }
 
-/// Whether a member takes part in placement.
+/// Returns true if the member can receive instances under this policy.
 pub fn receives(policy: &Policy, m: &Member) -> bool {
     m.state == MemberState::Online
         && m.schedulable != Schedulable::Manual
@@ -450,7 +444,7 @@ pub fn receives(policy: &Policy, m: &Member) -> bool {
         && m.roles.is_disjoint(&policy.avoid_roles)
 }
 
-/// The number of each member's failure domain.
+/// Assigns a failure domain index to each member.
 pub fn failure_domains(policy: &Policy, members: &[&Member]) -> Vec<u32> {
     let mut known: HashMap<Result<&str, usize>, u32> = HashMap::new();
     members
@@ -463,7 +457,7 @@ pub fn failure_domains(policy: &Policy, members: &[&Member]) -> Vec<u32> {
         .collect()
 }
 
-/// Memory, processor, and the pools that are local to some member.
+/// Returns the tracked resources: memory, CPU, and every pool that is local to at least one member.
 pub fn resources(members: &[&Member]) -> Vec<Resource> {
     let pools: BTreeSet<&PoolName> = members
         .iter()
@@ -475,7 +469,7 @@ pub fn resources(members: &[&Member]) -> Vec<Resource> {
         .collect()
 }
 
-/// Amount of a resource that a member can promise.
+/// Returns a member's capacity for a resource, including overcommit.
 pub fn usable(policy: &Policy, m: &Member, resource: &Resource) -> u64 {
     if m.state == MemberState::Offline {
         return UNCOUNTED;
@@ -492,7 +486,7 @@ pub fn usable(policy: &Policy, m: &Member, resource: &Resource) -> u64 {
     has.saturating_mul(u64::from(percent)) / 100
 }
 
-/// Why a workload should not be on a member, regardless of room and the member's state.
+/// Returns the reasons that a member is unsuitable for a workload, ignoring capacity and the member's state.
 pub fn hindrances(policy: &Policy, m: &Member, w: &Workload, roles: &BTreeSet<String>) -> Vec<Hindrance> {
     let mut why = Vec::new();
     if !m.architectures.contains(&w.architecture) {
@@ -519,7 +513,7 @@ pub fn hindrances(policy: &Policy, m: &Member, w: &Workload, roles: &BTreeSet<St
     why
 }
 
-/// Why a member's state or scheduler setting keeps this workload out.
+/// Returns the reason that the member's state or scheduler setting excludes the workload, if any.
 pub fn closed(m: &Member, w: &Workload) -> Option<Hindrance> {
     match (m.state, m.schedulable) {
         (MemberState::Online, Schedulable::All) => None,
@@ -532,7 +526,7 @@ pub fn closed(m: &Member, w: &Workload) -> Option<Hindrance> {
     }
 }
 
-/// The requirements that decide which members may accept a workload.
+/// The workload requirements that determine which members are eligible.
 type ClassKey<'a> = (
     InstanceKind,
     &'a str,
@@ -543,7 +537,7 @@ type ClassKey<'a> = (
     &'a BTreeMap<MemberName, Bar>,
 );
 
-/// The classes of workloads, and the class of each workload.
+/// Groups workloads with identical requirements into classes. Returns the classes and each workload's class index.
 pub fn classes<'a>(
     policy: &Policy,
     members: &[&Member],

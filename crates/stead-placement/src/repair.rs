@@ -1,6 +1,8 @@
-//! Repairs violations: strict groups, misplaced instances, overloaded members; then follows the preferences of groups.
+//! Repairs violations with greedy heuristics: first strict groups, then misplaced instances, then overloaded members.
+//! Also applies group preferences.
 //!
-//! Owns the search for room, including moving others out of the way. Does not own balance, or proofs of impossibility.
+//! If no target has enough capacity, other instances are moved away to free some. Balancing is left to
+//! [`super::balance`].
 
 use crate::{
     item::{Item, Items},
@@ -10,14 +12,14 @@ use crate::{
 };
 use std::cmp::Reverse;
 
-/// Recursion depth of moving others out of the way.
+/// The maximum recursion depth when moving other instances to free capacity.
 const DEPTH: u32 = 3;
-/// How many members or instances are tried at each depth.
+/// How many members or instances are tried at each recursion level.
 const WIDTH: usize = 8;
-/// Passes over all violations: repairing one may make room for another.
+/// Maximum number of passes over the violations. Repairing one can free capacity for another.
 const PASSES: usize = 4;
 
-/// Repairs all violations it can.
+/// Repairs as many violations as the heuristics can.
 pub fn repair(state: &mut State<'_>) {
     for _ in 0..PASSES {
         let before = state.journal.len();
@@ -30,7 +32,7 @@ pub fn repair(state: &mut State<'_>) {
     }
 }
 
-/// Whether an instance is on a member it must leave.
+/// Returns true if instance `i` is still on a member that it must leave.
 pub fn is_misplaced(state: &State<'_>, i: usize) -> bool {
     state.p.must_leave[i] && state.at[i] == state.p.start[i]
 }
@@ -42,7 +44,7 @@ fn misplaced(state: &mut State<'_>) {
         .collect();
     leaving.sort_by_key(|i| (Reverse(size(state, *i)), *i));
     for i in leaving {
-        // It may have left with its group.
+        // The instance may already have moved along with its group.
         if !is_misplaced(state, i as usize) {
             continue;
         }
@@ -54,8 +56,8 @@ fn misplaced(state: &mut State<'_>) {
     }
 }
 
-/// The demand of an instance as a share of the largest member, in millionths. Large instances are hard to place, so they
-/// are placed first.
+/// Returns an instance's demand relative to the largest member, in parts per million. Large instances are the hardest
+/// to fit, so they are placed first.
 fn size(state: &State<'_>, i: u32) -> u64 {
     let p = state.p;
     let demand = p.demand_of(i as usize);
@@ -68,7 +70,7 @@ fn size(state: &State<'_>, i: u32) -> u64 {
         .unwrap_or(0)
 }
 
-/// Moves an item to a member with room, or to one where room can be made, but never to `not`.
+/// Moves an item to any member except `not`, freeing capacity there if necessary. Returns true on success.
 fn settle(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, depth: u32) -> bool {
     if let Some(to) = items.best_target(state, item, not) {
         items.go(state, item, to);
@@ -87,7 +89,7 @@ fn settle(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, de
     places.truncate(WIDTH);
     for (_, to) in places {
         let mark = state.journal.len();
-        // The moves of others may have moved this item too, or may have changed where its group is.
+        // Check again, because freeing capacity may have moved this item or other instances in its group.
         if make_room(state, items, item, to, depth - 1)
             && items.at(state, item) == from
             && !items.tears(state, item, to)
@@ -100,7 +102,7 @@ fn settle(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, de
     false
 }
 
-/// Whether an item could go to a member if all movable instances made room.
+/// Returns true if the item would fit on member `to` after all movable instances were moved off it.
 fn could_go(state: &State<'_>, items: &Items, item: Item, to: u32) -> bool {
     let p = state.p;
     let enters = match items.parts(p, item) {
@@ -119,7 +121,7 @@ fn could_go(state: &State<'_>, items: &Items, item: Item, to: u32) -> bool {
             .all(|(r, d)| *d == 0 || state.levels.certain[base + r].saturating_add(*d) <= p.usable[base + r])
 }
 
-/// The amount that a member lacks for a demand, in millionths of its usable amounts, summed over resources.
+/// Returns how much capacity member `m` lacks for `demand`, in parts per million, summed over all resources.
 fn lack(state: &State<'_>, m: u32, demand: &[u64]) -> u64 {
     let p = state.p;
     let usable = p.usable_of(m as usize);
@@ -134,15 +136,15 @@ fn lack(state: &State<'_>, m: u32, demand: &[u64]) -> u64 {
         .fold(0, u64::saturating_add)
 }
 
-/// Moves others away from `to` until the item has room there.
+/// Moves other items off member `to` until `item` fits there. Returns true on success.
 fn make_room(state: &mut State<'_>, items: &Items, item: Item, to: u32, depth: u32) -> bool {
     let p = state.p;
     for _ in 0..WIDTH {
         if items.can_go(state, item, to) {
             return true;
         }
-        // Instances that the rules of its group keep it apart from have to move; else the item that reduces the lack most,
-        // then the cheapest.
+        // First move the instances that conflict with the item's group rules. If there are none, move the item that
+        // reduces the shortfall most, preferring the cheapest.
         let demand = items.demand(p, item);
         let now = lack(state, to, demand);
         let mut others: Vec<(u64, u64, Item)> =
@@ -178,7 +180,7 @@ fn make_room(state: &mut State<'_>, items: &Items, item: Item, to: u32, depth: u
     items.can_go(state, item, to)
 }
 
-/// The movable instances that the rules of its group keep an item apart from, if it is to be on a member.
+/// Returns the movable instances whose group rules prevent the item from being placed on member `to`.
 fn kept_apart<'a>(
     state: &'a State<'_>,
     items: &Items,
@@ -201,7 +203,7 @@ fn kept_apart<'a>(
     })
 }
 
-/// Moves load away from members that have promised too much.
+/// Moves load off overcommitted members.
 fn overloads(state: &mut State<'_>) {
     let p = state.p;
     for m in 0..p.members.len() as u32 {
@@ -218,7 +220,7 @@ fn overloads(state: &mut State<'_>) {
             }
             let at = m as usize * p.width() + r;
             let excess = state.used[at] - p.usable[at];
-            // The best item is the smallest that suffices alone, else the largest.
+            // Prefer the smallest item that removes the overload on its own, otherwise the largest item.
             let enough = leaving.1.partition_point(|o| wanted(o) < excess);
             let order: Vec<usize> =
                 (enough..leaving.1.len()).take(WIDTH).chain((0..enough).rev().take(2 * WIDTH)).collect();
@@ -230,7 +232,8 @@ fn overloads(state: &mut State<'_>) {
                 leaving.1.remove(n);
                 continue;
             }
-            // Next, move others out of the way. As a last resort, split a compact group.
+            // No direct move exists. Try to free capacity on another member and, as a last resort, split a compact
+            // group.
             let moved = order.into_iter().any(|n| settle(state, &items, leaving.1[n], Some(m), DEPTH))
                 || torn(state, &items, m, r);
             stuck[r] = !moved;
@@ -242,7 +245,7 @@ fn overloads(state: &mut State<'_>) {
     }
 }
 
-/// Splits a compact group: moves one of its instances away from an overloaded member.
+/// Splits a compact group by moving one of its instances off overloaded member `m`.
 fn torn(state: &mut State<'_>, items: &Items, m: u32, r: usize) -> bool {
     let p = state.p;
     let mut parts: Vec<u32> = state.on[m as usize]
@@ -255,7 +258,7 @@ fn torn(state: &mut State<'_>, items: &Items, m: u32, r: usize) -> bool {
     parts.into_iter().any(|i| settle(state, items, i, Some(m), 0))
 }
 
-/// The resources of which a member has promised too much.
+/// Returns the resources on which member `m` is overcommitted.
 fn overloaded(state: &State<'_>, m: u32) -> Vec<usize> {
     let p = state.p;
     let base = m as usize * p.width();
@@ -288,7 +291,7 @@ fn strict_groups(state: &mut State<'_>) {
     }
 }
 
-/// Gathers a group on one member, or leaves everything unchanged.
+/// Moves all of a group's instances to one member. On failure, returns false and leaves the placement unchanged.
 fn gather(state: &mut State<'_>, g: u32) -> bool {
     let p = state.p;
     let group = &p.groups[g as usize];
@@ -337,7 +340,7 @@ fn gather(state: &mut State<'_>, g: u32) -> bool {
     false
 }
 
-/// Follows the preferences of groups as far as there is room.
+/// Applies the preferred (non-strict) group rules where capacity allows.
 pub fn prefer(state: &mut State<'_>) {
     let p = state.p;
     loop {
@@ -372,7 +375,7 @@ pub fn prefer(state: &mut State<'_>) {
     }
 }
 
-/// Exchanges an instance for a smaller item of a member that is better for its group but has no room for it.
+/// Swaps instance `i` with a smaller item on a member that suits its group better but is too full.
 fn exchange(state: &mut State<'_>, items: &Items, i: u32) {
     let (p, from) = (state.p, state.at[i as usize]);
     let out = p.demand_of(i as usize);
@@ -403,7 +406,7 @@ fn exchange(state: &mut State<'_>, items: &Items, i: u32) {
     }
 }
 
-/// Gathers a group if that lowers the violating pairs of all groups together.
+/// Moves a group to one member, but only if that reduces the total number of violating pairs.
 fn gather_for_less(state: &mut State<'_>, g: u32) -> bool {
     let (mark, before) = (state.journal.len(), state.all_violating_pairs());
     if gather(state, g) && state.all_violating_pairs() < before {

@@ -1,7 +1,7 @@
-//! Orders moves from the current placement to the goal, so that each is possible once the earlier ones are done.
+//! Orders the moves to a goal placement so that each one is valid once the earlier ones have finished.
 //!
-//! Owns the order, detours over a third member for exchanges without room, and the shortening of a sequence of moves that
-//! was found in another way.
+//! If two members are too full to swap instances directly, one instance takes a detour through a third member. This
+//! module also shortens an existing sequence of moves and computes the dependencies between moves.
 
 use crate::{
     repair::is_misplaced,
@@ -9,11 +9,11 @@ use crate::{
 };
 use std::collections::BinaryHeap;
 
-/// Order of moves: instances that must leave, then those on overloaded members, then those on the fullest members, then
-/// the lowest number.
+/// A move's priority. Misplaced instances go first, then instances on overloaded members, then those on the most loaded
+/// members. Ties go to the lowest index.
 type Urgency = (bool, bool, i64, std::cmp::Reverse<u32>);
 
-/// The moves that bring `state` (at the beginning) to `goal`; none if no order was found.
+/// Returns a valid sequence of moves from the initial placement in `state` to `goal`, or `None` if none was found.
 pub fn schedule(state: &mut State<'_>, goal: &[u32]) -> Option<Vec<Step>> {
     let p = state.p;
     let pending: Vec<u32> =
@@ -27,7 +27,7 @@ pub fn schedule(state: &mut State<'_>, goal: &[u32]) -> Option<Vec<Step>> {
         (is_misplaced(state, i as usize), overloaded, fullness, std::cmp::Reverse(i))
     };
     let mut ready: BinaryHeap<(Urgency, u32)> = pending.iter().map(|i| (urgency(state, *i), *i)).collect();
-    // For each member, the instances that wait for room on it.
+    // The instances that are waiting for capacity on each member.
     let mut waiting: Vec<Vec<u32>> = vec![Vec::new(); p.members.len()];
     let mut detours = pending.len();
     while left > 0 {
@@ -55,7 +55,8 @@ pub fn schedule(state: &mut State<'_>, goal: &[u32]) -> Option<Vec<Step>> {
     Some(std::mem::take(&mut state.journal))
 }
 
-/// The cheapest waiting instance whose place another one waits for, and a third member with room for it.
+/// Breaks a deadlock. Returns the cheapest waiting instance that blocks another one, and a third member that can hold
+/// it temporarily.
 fn detour(state: &State<'_>, goal: &[u32], waiting: impl Iterator<Item = u32>) -> Option<(u32, u32)> {
     let p = state.p;
     let mut cheapest: Vec<u32> = waiting.collect();
@@ -67,18 +68,18 @@ fn detour(state: &State<'_>, goal: &[u32], waiting: impl Iterator<Item = u32>) -
             .enter
             .iter()
             .map(|m| m as u32)
-            // Prefer a member that nobody else waits for.
+            // Prefer a member that no other instance is waiting for.
             .filter(|m| *m != goal[i as usize] && state.can_go(i, *m))
             .min_by_key(|m| (wanted.contains(m), crate::state::key(state.over[*m as usize]), *m))?;
         Some((i, third))
     })
 }
 
-/// Limit on the moves tried for shortening a plan: some hundredths of a second.
+/// Maximum number of moves to simulate while shortening a plan, which takes a few tens of milliseconds.
 const TRIED: usize = 300_000;
 
-/// Shortens a sequence of moves: an instance that is moved more than once goes directly to its last member if possible.
-/// `state` is at the beginning before and after the call.
+/// Shortens a sequence of moves by sending an instance that moves several times directly to its final member, where
+/// possible. `state` must hold the initial placement and is left unchanged.
 pub fn shorten(state: &mut State<'_>, mut steps: Vec<Step>) -> Vec<Step> {
     let mut tried = 0;
     loop {
@@ -98,7 +99,7 @@ pub fn shorten(state: &mut State<'_>, mut steps: Vec<Step>) -> Vec<Step> {
     }
 }
 
-/// The steps with all moves of an instance merged into one, in the position of its last (`late`) or first move.
+/// Merges all moves of instance `i` into one, placed at its last move if `late` is set and at its first otherwise.
 fn at_once(steps: &[Step], i: u32, late: bool) -> Vec<Step> {
     let of_it = || steps.iter().enumerate().filter(|(_, (j, ..))| *j == i);
     let (Some((first, (_, from, _))), Some((last, (_, _, to)))) = (of_it().next(), of_it().next_back())
@@ -126,8 +127,8 @@ fn is_possible(state: &mut State<'_>, steps: &[Step]) -> bool {
     possible
 }
 
-/// For each move, the earlier moves that must end first: those that leave its target, which make room there, and the last
-/// move of the same instance.
+/// Returns the earlier moves that each move must wait for: the moves off its target member, which free capacity there,
+/// and the previous move of the same instance.
 pub fn dependencies(steps: &[Step]) -> Vec<Vec<usize>> {
     let mut out_of: std::collections::HashMap<u32, Vec<usize>> = std::collections::HashMap::new();
     let mut last: std::collections::HashMap<u32, usize> = std::collections::HashMap::new();

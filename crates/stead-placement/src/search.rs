@@ -1,8 +1,9 @@
-//! The search for several moves that together keep some members within limits, where single moves and exchanges do not.
+//! A branch-and-bound search for a combination of moves that brings a small set of members within given limits. It
+//! finds solutions that single moves and swaps miss.
 //!
-//! It branches on the member that is furthest above its limits: one of its items has to leave, and each possible target is
-//! tried; what was tried stays in the branches that follow, so that no placement is visited twice. Owns this search, on tables
-//! of its own that are fast to change, and ends it after a number of steps. Does not own the limits.
+//! Each step branches on the member that is furthest over its limit, trying each item that could leave it and each
+//! target for that item. An item that has been tried is fixed in the later branches, so no placement is visited twice.
+//! The search uses its own compact tables. The caller supplies the limits and a step budget.
 
 use crate::{
     item::{Item, Items, Parts},
@@ -10,51 +11,52 @@ use crate::{
 };
 use std::collections::HashSet;
 
-/// The most members that are searched together: a set of them is a word.
+/// Maximum number of members in one search, because member sets are stored as `u64` bit masks.
 pub const MEMBERS: usize = 64;
-/// How many of the best targets are tried for an item.
+/// How many of the best targets are tried for each item.
 const TARGETS: usize = 8;
 
-/// An item that may be moved.
+/// A movable item in the search.
 #[derive(Debug)]
 struct Unit {
     item: Item,
-    /// The members that may accept it.
+    /// A bit mask of the members that the item may move to.
     may: u64,
     home: Option<usize>,
-    /// What a move away from its first member costs. Of moves that copy nothing, fewer are better.
+    /// The cost of moving the item off its initial member. It is at least 1, so that fewer moves win even if they copy
+    /// no data.
     price: u64,
-    /// What is the same for units of which one may stand for the other; none if it is like no other.
+    /// Units with the same key, cost and demand are interchangeable. `None` if the unit is unique.
     like: Option<(u32, u32)>,
-    /// Whether it was moved, or stays where it is, in this branch.
+    /// True if the current branch has already moved or fixed this unit.
     decided: bool,
 }
 
-/// A search on some members. They are numbered from 0 here.
+/// The state of one search. Members are renumbered from 0.
 #[derive(Debug)]
 pub struct Search {
     width: usize,
     members: Vec<u32>,
-    /// For each member and resource, the most that may be promised, and what is.
+    /// The limit per member and resource. `used` holds the committed amounts.
     caps: Vec<u64>,
     used: Vec<u64>,
-    /// Members that accept nothing, because they have promised too much.
+    /// A bit mask of the overcommitted members, which accept no items.
     closed: u64,
     units: Vec<Unit>,
     demand: Vec<u64>,
-    /// Each unit's member, and the units of each member.
+    /// Each unit's current member. `on` lists the units on each member.
     at: Vec<usize>,
     on: Vec<Vec<usize>>,
     cost: u64,
-    /// Only a cheaper solution is of use.
+    /// The cost bound. Only solutions that cost less than this are accepted.
     below: u64,
     found: Option<Vec<usize>>,
     steps: u32,
 }
 
 impl Search {
-    /// Prepares a search with the overhang that each member may have. Of each spread group only one instance is moved, so that
-    /// the groups are as good afterwards.
+    /// Prepares a search over `members`, where `limit` gives each member's maximum excess. At most one instance per
+    /// spread group is movable, so the result cannot make a group worse.
     pub fn new(state: &State<'_>, items: &Items, members: &[u32], limit: impl Fn(u32) -> f64) -> Self {
         let (p, width) = (state.p, state.p.width());
         let mut search = Self {
@@ -117,12 +119,12 @@ impl Search {
         search
     }
 
-    /// Carries out moves that cost less than those since the beginning, if there are any within so many steps; the items of these
-    /// members that were on another one of them start from there. Returns whether there are any.
+    /// Searches for a cheaper set of moves than the current one, and applies it if found within `steps` steps. The
+    /// search starts with the moved items back on their initial members. Returns true on success.
     pub fn cheaper(mut self, state: &mut State<'_>, items: &Items, steps: u32) -> bool {
         for u in 0..self.units.len() {
             if let Some(home) = self.units[u].home.filter(|home| self.units[u].may >> home & 1 == 1) {
-                // It may also stay where it is.
+                // Keeping the unit on its current member must remain an option.
                 self.units[u].may |= 1 << self.at[u];
                 self.below += self.units[u].price;
                 self.put(u, home);
@@ -131,7 +133,8 @@ impl Search {
         self.below > 0 && self.run(state, items, steps, false)
     }
 
-    /// Carries out the first moves found within so many steps, in an order in which each is possible. Returns whether there are any.
+    /// Applies the first solution found within `steps` steps, in an order in which each move fits. Returns true on
+    /// success.
     pub fn any(mut self, state: &mut State<'_>, items: &Items, steps: u32) -> bool {
         self.below = u64::MAX;
         self.run(state, items, steps, true)
@@ -194,7 +197,7 @@ impl Search {
         }
         let asked = |u: usize| self.demand[u * self.width + r];
         let free = self.on[m].iter().copied().filter(|u| !self.units[*u].decided && asked(*u) > 0);
-        // First the smallest that is enough alone, then the largest.
+        // Try the smallest units that remove the excess on their own first, then the others from largest to smallest.
         let mut leaving: Vec<(bool, u64, u64, usize)> = free
             .map(|u| match asked(u) {
                 enough if enough >= excess => (false, enough, self.price(u), u),
@@ -230,20 +233,21 @@ impl Search {
         decided.into_iter().for_each(|u| self.units[u].decided = false);
     }
 
-    /// What it costs that a unit leaves its member: nothing if it is not on its first member any more.
+    /// Returns the cost of moving a unit off its current member. It is 0 if the unit has already left its initial
+    /// member.
     fn price(&self, u: usize) -> u64 {
         let unit = &self.units[u];
         if unit.home == Some(self.at[u]) { unit.price } else { 0 }
     }
 
-    /// Whether the same follows from moving one or the other.
+    /// Returns true if moving either unit leads to equivalent placements.
     fn alike(&self, a: usize, b: usize) -> bool {
         let (x, y) = (&self.units[a], &self.units[b]);
         let demand = |u: usize| &self.demand[u * self.width..][..self.width];
         x.like.is_some() && x.like == y.like && x.price == y.price && demand(a) == demand(b)
     }
 
-    /// The member that is furthest above its limits, relative to them, with the resource and the amount.
+    /// Finds the member and resource that are furthest over their limit, in relative terms.
     fn fullest(&self) -> Fullest {
         let (mut most, mut found) = (0.0, Fullest::None);
         for r in 0..self.width {
@@ -267,7 +271,7 @@ impl Search {
         found
     }
 
-    /// A lower bound on the cost of what still has to leave; none if it cannot be enough.
+    /// Returns a lower bound on the cost of the remaining moves, or `None` if no set of moves can satisfy the limits.
     fn least_cost(&self) -> Option<u64> {
         let mut all = 0;
         for n in 0..self.members.len() {
@@ -295,7 +299,7 @@ impl Search {
         Some(all)
     }
 
-    /// The members that a unit may go to, the best first: those that stay within their limits, the least full first.
+    /// Returns the best targets for a unit. Members that would stay within their limits come first, least loaded first.
     fn targets(&self, u: usize) -> Vec<usize> {
         let demand = &self.demand[u * self.width..][..self.width];
         let may = self.units[u].may & !self.closed;
@@ -318,12 +322,12 @@ impl Search {
     }
 }
 
-/// What is left to do in a search.
+/// The result of looking for the most overloaded member.
 enum Fullest {
     /// Every member is within its limits.
     None,
-    /// The members together have no room for what has to leave.
+    /// The members do not have enough spare capacity in total.
     NoRoom,
-    /// A member, the resource, and the amount above the limit.
+    /// The member, the resource, and the amount by which it exceeds its limit.
     Is(usize, usize, u64),
 }

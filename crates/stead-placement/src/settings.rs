@@ -1,6 +1,6 @@
-//! The `user.stead.*` keys with which instances control their placement.
+//! Parses the `user.stead.*` keys that control an instance's placement.
 //!
-//! Owns their values and the treatment of invalid values. Does not own the effect of a group on placement.
+//! Invalid values are recorded instead of rejected. The planner determines how the settings affect placement.
 
 use crate::{
     policy::{GroupMode, GroupStrength},
@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, fmt};
 pub use stead_model::instance::{GROUP, GROUP_DOMAINS, GROUP_MODE, GROUP_STRENGTH, PIN, ROLES};
 
-/// The longest group name, in bytes.
+/// The maximum length of a group name, in bytes.
 const MAX_GROUP_BYTES: usize = 63;
 
-/// Identity of a group of instances. Displayed as an instance is.
+/// Identifies a placement group. It is displayed as `name` in the default project and as `project/name` otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupId {
-    /// The project of its instances.
+    /// The project that contains the group's instances.
     pub project: String,
     /// The value of [`GROUP`].
     pub name: String,
@@ -32,22 +32,23 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// The parsed settings of an instance.
+/// An instance's parsed placement settings.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InstanceSettings {
-    /// Its group.
+    /// The group that the instance belongs to, if any.
     pub group: Option<GroupId>,
-    /// Mode of the group, if this instance sets it.
+    /// The group's mode, if this instance sets it.
     pub mode: Option<GroupMode>,
-    /// Strength of the group, if this instance sets it.
+    /// The group's strength, if this instance sets it.
     pub strength: Option<GroupStrength>,
-    /// How binding it is to spread the group across failure domains, if this instance sets it.
+    /// Whether spreading the group across failure domains is required or preferred, if this instance sets it.
     pub domains: Option<GroupStrength>,
-    /// Whether it must never be moved.
+    /// True if the instance must never be moved.
     pub pinned: bool,
-    /// Roles its member must have.
+    /// The roles that the instance's member must have.
     pub roles: BTreeSet<String>,
-    /// Keys with invalid values, and these values. They count as not set, except that [`PIN`] counts as set.
+    /// The keys that have invalid values, with those values. They are treated as unset, except that [`PIN`] is treated
+    /// as true.
     pub bad: Vec<(&'static str, String)>,
 }
 
@@ -56,8 +57,8 @@ pub struct InstanceSettings {
 pub type Wishes = InstanceSettings;
 
 impl InstanceSettings {
-    /// Parses a workload's settings. An invalid value is recorded and not an error, because engines accept any value of
-    /// `user.*` keys.
+    /// Parses a workload's settings. Invalid values are recorded instead of causing an error, because the engines
+    /// accept any value for `user.*` keys.
     pub fn of(workload: &Workload) -> Self {
         let mut parsed = Self::default();
         if workload.settings.is_empty() {
@@ -88,7 +89,7 @@ impl InstanceSettings {
             }
         }
         if let Some(value) = get(PIN) {
-            // An invalid value was set for a reason: not moving the instance does no harm.
+            // Treat an invalid value as pinned. The user probably meant to pin the instance, and not moving it is safe.
             parsed.pinned = stead_model::instance::protects(Some(value));
             if stead_model::instance::parse_bool(value).is_none() {
                 bad(PIN, value);

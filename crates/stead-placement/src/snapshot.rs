@@ -1,7 +1,7 @@
-//! The state of a cluster at one moment. A plan depends on nothing but this and the policy.
+//! A point-in-time description of a cluster. A snapshot and a policy are the planner's only inputs.
 //!
-//! Owns the shape of the snapshot and its consistency checks. Does not read an engine's API (the caller parses
-//! `limits.memory` and the like) or interpret the numbers (the policy does).
+//! This module defines the format and its validation. The caller reads the engine's API and parses values such as
+//! `limits.memory`, and the policy decides how the amounts are counted.
 
 use serde::{Deserialize, Serialize};
 use std::{
@@ -11,25 +11,25 @@ use std::{
 pub use stead_model::instance::Evacuation;
 use stead_model::{Failure, FailureKind, SpecError, text};
 
-/// Limit on every amount of memory, disk or processor: 2^40 MiB is an exbibyte. Products with a million and sums over a
-/// cluster stay far from overflow in 128 bits.
+/// The maximum for any memory, disk or CPU amount; 2^40 MiB is one exbibyte. It keeps cluster-wide sums in parts per
+/// million well within 128 bits.
 pub const MAX_AMOUNT: u64 = 1 << 40;
-/// Limit on the members of a snapshot. Engines become unusable long before.
+/// The maximum number of members in a snapshot. It is far above what the engines can handle.
 pub const MAX_MEMBERS: usize = 10_000;
-/// Limit on the instances of a snapshot.
+/// The maximum number of instances in a snapshot.
 pub const MAX_INSTANCES: usize = 1_000_000;
-/// Limit on a snapshot as JSON. 3,000 members with 60,000 instances are 45 MiB as `stead fleet snapshot` prints them; settings
-/// and barred members add to that.
+/// The maximum size of a snapshot in JSON. `stead fleet snapshot` prints 45 MiB for 3,000 members and 60,000 instances,
+/// plus any settings and per-member exclusions.
 const MAX_JSON_BYTES: usize = 128 << 20;
-/// Limit on the length of a name in bytes; engines allow 63 for instances and members.
+/// The maximum length of a name, in bytes. The engines allow 63 for instances and members.
 const MAX_NAME_BYTES: usize = 255;
 
-/// Name of a cluster member in the engine.
+/// The engine's name for a cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct MemberName(pub String);
 
-/// Name of a storage pool in the engine.
+/// The engine's name for a storage pool.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PoolName(pub String);
@@ -51,13 +51,13 @@ macro_rules! plain_name {
 plain_name!(MemberName);
 plain_name!(PoolName);
 
-/// Identity of an instance. Displayed as `name` in the project `default`, else as `project/name`.
+/// Identifies an instance. It is displayed as `name` in the default project and as `project/name` otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InstanceId {
-    /// Its project.
+    /// The project that contains the instance.
     pub project: String,
-    /// Its name within the project.
+    /// The instance name, which is unique within the project.
     pub name: String,
 }
 
@@ -70,29 +70,29 @@ impl fmt::Display for InstanceId {
     }
 }
 
-/// Availability of a member.
+/// A member's availability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberState {
-    /// It answers.
+    /// The member is reachable and in service.
     Online,
-    /// It does not answer; no instance can be moved from it or to it.
+    /// The member is unreachable, so no instance can be moved to or from it.
     Offline,
-    /// Its instances were moved or stopped on purpose; the remaining ones stay until it is restored.
+    /// The member was evacuated. Any remaining instances stay on it until it is restored.
     Evacuated,
-    /// It answers but accepts no work, for example because it waits for other members to be upgraded.
+    /// The member is reachable but accepts no work, for example while it waits for other members to be upgraded.
     Blocked,
 }
 
-/// The member's `scheduler.instance`.
+/// The value of a member's `scheduler.instance` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Schedulable {
     /// Accepts any instance.
     All,
-    /// Accepts only instances created for one of its cluster groups.
+    /// Accepts only instances that target one of the member's cluster groups.
     Group,
-    /// Accepts only instances placed by hand; its instances are not moved.
+    /// Accepts only manually placed instances. The planner does not move them.
     Manual,
 }
 
@@ -100,40 +100,40 @@ pub enum Schedulable {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
-    /// Its name.
+    /// The member's name in the cluster.
     pub name: MemberName,
-    /// Architectures it can run, by the engine's names (`x86_64`, and `i686` if it runs that too).
+    /// The architectures that the member supports, using the engine's names, such as `x86_64` and `i686`.
     pub architectures: BTreeSet<String>,
-    /// Its availability.
+    /// Whether the member is online, offline, evacuated or blocked.
     pub state: MemberState,
-    /// Instances that the engine's scheduler may place there.
+    /// Which instances the engine's scheduler may place on the member.
     pub schedulable: Schedulable,
-    /// The engine's cluster groups it belongs to.
+    /// The cluster groups that the member belongs to.
     #[serde(default)]
     pub cluster_groups: BTreeSet<String>,
-    /// Its failure domain: members that share one, such as a rack, may fail together. None: not known.
+    /// The member's failure domain, such as a rack, if known. Members in the same domain may fail together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domain: Option<String>,
-    /// Its roles in the engine.
+    /// The member's roles in the engine.
     #[serde(default)]
     pub roles: BTreeSet<String>,
-    /// Whether it can run virtual machines.
+    /// True if the member can run virtual machines.
     #[serde(default)]
     pub virtual_machines: bool,
-    /// Memory for instances, in MiB. The amounts of an offline member are unknown, and nothing on it is counted.
+    /// The memory available to instances, in MiB. It is ignored for an offline member, whose amounts are unknown.
     pub memory_mib: u64,
-    /// Processor threads, in thousandths.
+    /// The CPU capacity in millicores (1000 per hardware thread).
     pub cpu_milli: u64,
-    /// Storage pools on this member, with the size in MiB of those local to it. A pool with null is shared or of unknown
-    /// size, and its space is not counted.
+    /// The member's storage pools and their sizes in MiB. A null size marks a pool that is shared or of unknown size,
+    /// and its space is not tracked.
     #[serde(default)]
     pub pools_mib: BTreeMap<PoolName, Option<u64>>,
-    /// Networks on this member that instances can be attached to.
+    /// The networks that instances on this member can attach to.
     #[serde(default)]
     pub networks: BTreeSet<String>,
 }
 
-/// A system container or a virtual machine.
+/// The type of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum InstanceKind {
@@ -143,213 +143,215 @@ pub enum InstanceKind {
     VirtualMachine,
 }
 
-/// Amounts of memory and processor, each none if unknown.
+/// Memory and CPU amounts. Either is `None` if unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Amounts {
     /// Memory in MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_mib: Option<u64>,
-    /// Thousandths of a processor thread.
+    /// CPU in millicores (thousandths of a hardware thread).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_milli: Option<u64>,
 }
 
-/// Why one member may not accept one instance, as the engine's own objects show.
+/// The reason that the engine would reject a particular instance on a particular member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Bar {
-    /// A volume of the instance's name is left over in this pool: the engine refuses another one.
+    /// This pool has a leftover volume with the instance's name, so the engine cannot create the instance's volume.
     LeftOver(PoolName),
-    /// It lacks this custom volume, which is attached to the instance.
+    /// The member lacks a custom volume that is attached to the instance.
     Volume {
-        /// The pool.
+        /// The pool that should contain the volume.
         pool: PoolName,
-        /// The volume's name.
+        /// The name of the custom volume.
         name: String,
     },
-    /// It lacks this interface, to which a device of the instance is attached.
+    /// The member lacks the parent interface of one of the instance's devices.
     Parent(String),
-    /// The instance's project may not use it (`restricted.cluster.groups`).
+    /// The instance's project is restricted to other cluster groups (`restricted.cluster.groups`).
     Project(String),
-    /// Its kernel cannot have a parameter as the instance needs it.
+    /// The member's kernel cannot provide a sysctl value that the instance requires.
     Parameter {
-        /// The parameter, dotted.
+        /// The sysctl name in dotted form.
         key: String,
-        /// What the instance needs: `262144 or more`.
+        /// The required value, such as `262144 or more`.
         needs: String,
-        /// What is in the way: `it has 65530`.
+        /// The reason the requirement cannot be met, such as the current value.
         why: String,
     },
-    /// Its kernel lacks a module that the instance needs.
+    /// The member's kernel lacks a module that the instance requires.
     Module(String),
 }
 
 impl fmt::Display for Bar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::LeftOver(pool) => write!(f, "has a left-over volume of its name in pool {pool}"),
+            Self::LeftOver(pool) => write!(f, "has a leftover volume with the instance's name in pool {pool}"),
             Self::Volume { pool, name } => write!(f, "has no volume {name} in pool {pool}"),
             Self::Parent(parent) => write!(f, "has no interface {parent}"),
-            Self::Project(project) => write!(f, "is outside the cluster groups of project {project}"),
+            Self::Project(project) => write!(f, "is not in a cluster group that project {project} may use"),
             Self::Parameter { key, needs, why } => write!(f, "cannot set {key} to {needs}: {why}"),
             Self::Module(name) => write!(f, "has no kernel module {name}"),
         }
     }
 }
 
-/// Requirements of an instance on its member, for existing and new instances alike.
+/// An instance's placement requirements. It describes both existing and new instances.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Workload {
-    /// Project and name.
+    /// The instance's project and name.
     pub id: InstanceId,
-    /// Container or virtual machine.
+    /// Whether the instance is a container or a virtual machine.
     pub kind: InstanceKind,
-    /// Its architecture, by the engine's name.
+    /// The instance's architecture, using the engine's name for it.
     pub architecture: String,
-    /// The cluster group it was created for (`--target @group`).
+    /// The cluster group that the instance targets (`--target @group`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_group: Option<String>,
-    /// `limits.memory` and `limits.cpu`, if set.
+    /// The values of `limits.memory` and `limits.cpu`, if set.
     #[serde(default)]
     pub limits: Amounts,
-    /// The pools of its disks, each with the space promised to it in MiB; 0 if no size is set.
+    /// The space committed in each pool that holds the instance's disks, in MiB. It is 0 for disks without a size.
     #[serde(default)]
     pub disk_mib: BTreeMap<PoolName, u64>,
-    /// Networks it is attached to.
+    /// The networks that the instance is attached to.
     #[serde(default)]
     pub networks: BTreeSet<String>,
-    /// Its `user.stead.*` settings, by full key.
+    /// The instance's `user.stead.*` settings, by full key.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
-    /// The members that may not accept it, whatever the rest says.
+    /// Members that are excluded for this instance regardless of the other rules, with the reason for each.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub barred: BTreeMap<MemberName, Bar>,
 }
 
-/// The least disruptive way in which the server can move an instance.
+/// The least disruptive migration method that the engine supports for an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Migration {
-    /// Live, while it runs.
+    /// Live migration, without stopping the instance.
     Live,
-    /// By copying it while it runs, stopping it, copying the rest, and starting it.
+    /// Copy the running instance, stop it, copy the remaining changes, and start it on the target.
     Refresh,
-    /// Only while it is stopped.
+    /// The instance can only be moved while stopped.
     Stopped,
-    /// Not at all.
+    /// The instance cannot be moved.
     Never,
 }
 
-/// An existing instance with its member.
+/// An existing instance and its current placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Instance {
-    /// Its requirements.
+    /// The instance's placement requirements.
     pub workload: Workload,
-    /// The member it is on.
+    /// The instance's current member.
     pub member: MemberName,
-    /// Whether it runs, or is frozen.
+    /// True if the instance is running or frozen.
     pub running: bool,
-    /// Whether it was stopped by the evacuation of its member, and is started when it has left.
+    /// True if an evacuation stopped the instance, and it will be restarted after it is moved.
     #[serde(default)]
     pub resumes: bool,
-    /// Whether stopping it deletes it.
+    /// True if the engine deletes the instance when it stops.
     #[serde(default)]
     pub ephemeral: bool,
-    /// What its owner wants when its member is emptied.
+    /// The instance's `cluster.evacuate` behaviour.
     #[serde(default)]
     pub evacuation: Evacuation,
-    /// Whether the engine ties it to its member, for example by a device of that host.
+    /// True if the instance depends on something local to its member, such as a host device.
     #[serde(default)]
     pub pinned: bool,
-    /// Whether its settings show that Terraform manages it, which may recreate an instance that was moved.
+    /// True if the instance's settings show that Terraform manages it. Terraform may recreate an instance that was
+    /// moved.
     #[serde(default)]
     pub terraform: bool,
-    /// How it can be moved.
+    /// The available migration method.
     pub migration: Migration,
-    /// Data to copy in a move, in MiB; none if unknown.
+    /// The amount of data that a move copies in MiB, or `None` if unknown.
     pub size_mib: Option<u64>,
-    /// The least that its data can be, in MiB, where the size is unknown; 0 if that is unknown too.
+    /// A lower bound on that amount in MiB, used if `size_mib` is `None`. It is 0 if no bound is known.
     #[serde(default)]
     pub at_least_mib: u64,
-    /// Measured usage.
+    /// The instance's measured memory and CPU usage.
     #[serde(default)]
     pub measured: Amounts,
 }
 
-/// A cluster at one moment.
+/// A point-in-time description of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Snapshot {
-    /// Its members, in any order.
+    /// The cluster's members, in any order.
     pub members: Vec<Member>,
-    /// Their instances, in any order.
+    /// The cluster's instances, in any order.
     pub instances: Vec<Instance>,
 }
 
-/// The caller who provided the snapshot can correct it; code that made it from an engine's answers overrides this.
+/// An invalid snapshot counts as bad input. Code that builds a snapshot from engine responses overrides this
+/// classification.
 impl Failure for SnapshotError {
     fn failure_kind(&self) -> FailureKind {
         FailureKind::BadInput
     }
 }
 
-/// A snapshot is inconsistent.
+/// A snapshot failed validation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// Two members or two instances have the same name.
-    #[error("{what} {name:?} exists twice")]
+    #[error("duplicate {what} {name:?}")]
     Twice {
-        /// "member" or "instance".
+        /// Either "member" or "instance".
         what: &'static str,
-        /// The name.
+        /// The duplicated name.
         name: String,
     },
     /// A name is empty or too long.
     #[error("{what} name {name:?} is empty or too long")]
     BadName {
-        /// "member", "instance" or "project".
+        /// One of "member", "instance" or "project".
         what: &'static str,
-        /// The name, cut short.
+        /// The invalid name, truncated to 80 characters.
         name: String,
     },
     /// An instance is on a member that the snapshot does not list.
-    #[error("instance {instance} is on {member:?}, which is not a member")]
+    #[error("instance {instance} is on unknown member {member:?}")]
     NoSuchMember {
-        /// The instance.
+        /// The instance that refers to the member.
         instance: String,
-        /// The name of the member.
+        /// The unknown member name.
         member: String,
     },
     /// An amount exceeds [`MAX_AMOUNT`].
-    #[error("{what} of {name:?} is {amount}, above the limit of {MAX_AMOUNT}")]
+    #[error("{what} of {name:?} is {amount}, which exceeds the limit of {MAX_AMOUNT}")]
     TooMuch {
-        /// Key of the amount, as `memory_mib`.
+        /// The name of the field, such as `memory_mib`.
         what: &'static str,
-        /// Name of the member or instance.
+        /// The name of the member or instance.
         name: String,
-        /// The amount.
+        /// The out-of-range value.
         amount: u64,
     },
-    /// There are too many members or instances.
-    #[error("{count} {what} exceed the limit of {limit}")]
+    /// The snapshot exceeds [`MAX_MEMBERS`] or [`MAX_INSTANCES`].
+    #[error("the snapshot has {count} {what}, which exceeds the limit of {limit}")]
     TooMany {
-        /// "members" or "instances".
+        /// Either "members" or "instances".
         what: &'static str,
-        /// Their number.
+        /// The number in the snapshot.
         count: usize,
-        /// The limit.
+        /// The maximum allowed.
         limit: usize,
     },
 }
 
 impl Snapshot {
-    /// Parses and checks a snapshot.
+    /// Parses and validates a snapshot in JSON.
     ///
     /// # Errors
-    /// The text is malformed or inconsistent; the error names file, line and key where they are known.
+    /// Fails if the text is malformed or inconsistent. The error includes the file, line and key where known.
     pub fn from_json(file: &str, json: &str) -> Result<Self, SpecError> {
         let snapshot: Self = text::from_json_within(file, json, MAX_JSON_BYTES)?;
         snapshot.check().map_err(|e| SpecError {
@@ -363,10 +365,10 @@ impl Snapshot {
         Ok(snapshot)
     }
 
-    /// Checks that names are unique and refer to listed members, and that amounts are within bounds.
+    /// Checks that names are unique, that every instance is on a listed member, and that amounts are in range.
     ///
     /// # Errors
-    /// The first inconsistency found.
+    /// Returns the first problem found.
     pub fn check(&self) -> Result<(), SnapshotError> {
         too_many("members", self.members.len(), MAX_MEMBERS)?;
         too_many("instances", self.instances.len(), MAX_INSTANCES)?;
@@ -402,7 +404,7 @@ impl Snapshot {
         Ok(())
     }
 
-    /// The snapshot after `moves` (instance, target).
+    /// Returns a copy of the snapshot with each `(instance, target)` move applied.
     pub fn with_moves<'a>(&self, moves: impl IntoIterator<Item = (&'a InstanceId, &'a MemberName)>) -> Self {
         let mut after = self.clone();
         let at: std::collections::HashMap<InstanceId, usize> =
@@ -417,10 +419,10 @@ impl Snapshot {
 }
 
 impl Workload {
-    /// Checks that its name is valid and its amounts are within bounds.
+    /// Checks that the workload's names are valid and its amounts are in range.
     ///
     /// # Errors
-    /// The first name or amount that is not.
+    /// Returns the first problem found.
     pub fn check(&self) -> Result<(), SnapshotError> {
         good_name("instance", &self.id.name)?;
         good_name("project", &self.id.project)?;

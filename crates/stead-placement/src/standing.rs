@@ -1,6 +1,4 @@
-//! How good a placement is, in the order of the priorities in docs/placement.md.
-//!
-//! Owns the comparison of placements. Does not change them.
+//! Scores placements so that they can be compared, following the priorities in docs/placement.md.
 
 use crate::{
     audit::breaches,
@@ -8,32 +6,31 @@ use crate::{
     state::{State, key},
 };
 
-/// Overhang up to which members are left alone if another member's cannot be lowered: a move that relieves neither the fullest
-/// member nor one that is as full as this is not worth its cost.
+/// If the peak excess cannot be lowered, members with an excess up to this value are left alone. Relieving them would
+/// not be worth the cost of a move.
 pub const BEARABLE: f64 = 0.5;
 
-/// Overhangs are compared in steps of a ten-thousandth: nothing is moved for less.
+/// Excesses are compared at a resolution of 0.0001, so smaller differences never cause a move.
 const STEP: i64 = 100_000;
 
-/// How good a placement is.
+/// The quality of a placement. Lower values are better.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Standing {
-    /// Number of violations and their amount; pairs against the modes of groups.
+    /// The number of violations, their total amount, and the number of pairs that violate group modes.
     rules: (usize, u64, Pairs),
-    /// The largest overhang in each basin, largest first, those within the tolerance being equal; then the overhangs that are
-    /// not bearable, largest first.
+    /// Two descending lists: the peak excess of each balancing set (raised to at least the tolerance), and all excesses
+    /// above the acceptable level.
     balance: (Vec<i64>, Vec<i64>),
-    /// The imbalance as it is reported.
+    /// The imbalance that the plan reports.
     imbalance_ppm: u64,
 }
 
 impl Standing {
-    /// Of a placement.
     pub fn of(state: &State<'_>) -> Self {
         let left = breaches(state);
         let policy = state.p.policy;
         let goal = key(f64::from(policy.tolerance_percent) / 100.0);
-        // A part of a plan need not lower the peak.
+        // With `max_moves`, a partial plan counts as progress even if it does not lower the peak.
         let bearable = if policy.max_moves.is_some() { goal } else { goal.max(key(BEARABLE)) };
         let descending = |mut all: Vec<i64>| {
             all.sort_unstable_by(|a, b| b.cmp(a));
@@ -54,18 +51,18 @@ impl Standing {
         }
     }
 
-    /// Whether it is better than another one.
+    /// Returns true if this placement is strictly better than `than` and is a valid successor to it.
     pub fn is_better(&self, than: &Self) -> bool {
         (&self.rules, &self.balance) < (&than.rules, &than.balance) && self.may_follow(than)
     }
 
-    /// Whether it is as good as another one.
+    /// Returns true if this placement is at least as good as `other`.
     pub fn is_as_good(&self, as_this: &Self) -> bool {
         (&self.rules, &self.balance) <= (&as_this.rules, &as_this.balance)
     }
 
-    /// Whether a plan that begins at another one may end here: for the sake of balance alone, the imbalance must not grow by the
-    /// least.
+    /// Returns true if a plan that starts at `begin` may end here. Unless violations or groups change, the imbalance
+    /// must not increase at all.
     pub fn may_follow(&self, begin: &Self) -> bool {
         self.rules != begin.rules || self.imbalance_ppm <= begin.imbalance_ppm
     }

@@ -1,6 +1,7 @@
-//! The placement during planning, with its sums, changed by one possible move at a time.
+//! The mutable placement that the planner works on.
 //!
-//! Owns the sums, the conditions of a single move, and the journal of moves. Does not choose moves.
+//! It keeps per-member totals up to date, checks whether a single move is valid, and journals moves so that they can be
+//! undone. Callers choose the moves.
 
 use crate::{
     levels::Levels,
@@ -9,49 +10,49 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// By how many pairs a move makes a group worse, in failure domains and on members; negative where it gets better. Ordered
-/// as [`Pairs`].
+/// The change in violating pairs that a move causes, as `(failure domain, member)`. Negative values are improvements.
+/// It is ordered like [`Pairs`].
 pub type PairsChange = (i64, i64);
 
-/// One move: instance, from, to.
+/// A move, as `(instance, source, target)` indices.
 pub type Step = (u32, u32, u32);
 
-/// A placement that is being changed.
+/// A placement with incrementally maintained totals.
 #[derive(Debug)]
 pub struct State<'p> {
-    /// The tables.
     pub p: &'p Problem<'p>,
-    /// The even shares.
     pub levels: &'p Levels,
-    /// Each instance's member.
+    /// Each instance's current member.
     pub at: Vec<u32>,
-    /// Each member's instances, in order, so that choices among them depend only on the placement and not on its history.
+    /// The instances on each member. They are kept sorted, so that decisions depend on the placement and not on how it
+    /// was reached.
     pub on: Vec<Vec<u32>>,
-    /// Amount of each resource promised on each member.
+    /// The committed amount per member and resource.
     pub used: Vec<u64>,
-    /// For each group, its members with the number of its instances on them.
+    /// For each group, the members that host its instances and the count on each.
     mates: Vec<Vec<(u32, u32)>>,
-    /// Each member's overhang over its even share, as a fraction of the basin's level; negative if it has room.
+    /// Each member's excess over its fair share, relative to the mean utilisation of its balancing set. Negative if the
+    /// member is below its share.
     pub over: Vec<f64>,
-    /// For each basin, its members ordered by overhang in billionths.
+    /// The members of each balancing set, sorted by excess in parts per billion.
     pub by_over: Vec<BTreeSet<(i64, u32)>>,
-    /// For each member and resource: the overhang is `promised * slope - share`.
+    /// The excess per member and resource is `used * slope - share`.
     slope: Vec<f64>,
-    /// See `slope`.
     share: Vec<f64>,
     /// The moves made so far.
     pub journal: Vec<Step>,
-    /// Number of instances that are not on the member they started on.
+    /// The number of instances that are not on their initial member.
     pub displaced: usize,
-    /// Remaining attempts to make room by moving others.
+    /// The remaining budget of attempts to free capacity by moving other instances.
     pub fuel: u32,
 }
 
-/// Limit on attempts to make room in one round: with 1,000 members, about a second's work if nothing fits anywhere.
+/// The per-round budget of attempts to free capacity. With 1,000 members it takes about a second if nothing fits
+/// anywhere.
 const FUEL: u32 = 20_000;
 
 impl<'p> State<'p> {
-    /// The state with each instance on the member given by `at`.
+    /// Creates a state with each instance on the member given in `at`.
     pub fn new(p: &'p Problem<'p>, levels: &'p Levels, at: &[u32]) -> Self {
         let (n, width) = (p.members.len(), p.width());
         let (mut slope, mut share) = (vec![0.0; n * width], vec![f64::INFINITY; n * width]);
@@ -101,12 +102,12 @@ impl<'p> State<'p> {
         state
     }
 
-    /// The amounts promised on a member, by resource.
+    /// Returns a member's committed amount per resource.
     pub fn used_of(&self, m: usize) -> &[u64] {
         &self.used[m * self.p.width()..][..self.p.width()]
     }
 
-    /// The overhang of a member after the demand `less` has left and `more` has arrived.
+    /// Returns the excess that member `m` would have after removing the demand `less` and adding `more`.
     pub fn over_with(&self, m: usize, less: Option<&[u64]>, more: Option<&[u64]>) -> f64 {
         let width = self.p.width();
         let base = m * width;
@@ -124,30 +125,31 @@ impl<'p> State<'p> {
         most
     }
 
-    /// For each resource, the slope of a member's overhang over the promised amount, and the current overhang.
+    /// Returns, for each resource, the excess added per committed unit and the current excess.
     pub fn slopes(&self, m: u32) -> impl Iterator<Item = (f64, f64)> {
         let base = m as usize * self.p.width();
         (base..base + self.p.width())
             .map(|at| (self.slope[at], self.used[at] as f64 * self.slope[at] - self.share[at]))
     }
 
-    /// The overhang of a member in one resource.
+    /// Returns member `m`'s excess for resource `r`.
     pub fn over_in(&self, m: u32, r: usize) -> f64 {
         let at = m as usize * self.p.width() + r;
         self.used[at] as f64 * self.slope[at] - self.share[at]
     }
 
-    /// The most that a member may promise of a resource for its overhang not to exceed `over`.
+    /// Returns the largest amount of resource `r` that member `m` can have committed without its excess going above
+    /// `over`.
     pub fn most_within(&self, m: u32, r: usize, over: f64) -> u64 {
         let at = m as usize * self.p.width() + r;
         match self.slope[at] > 0.0 {
-            // Rounding errors are far below a thousandth of a unit.
+            // Add a margin that covers rounding error but is far below one unit.
             true => ((over + self.share[at]) / self.slope[at] + 1e-3) as u64,
             false => u64::MAX,
         }
     }
 
-    /// Whether a member has room for `more` after `less` has left. Only resources with a demand count.
+    /// Returns true if `more` fits on member `m` after removing `less`. Resources with zero demand are not checked.
     pub fn has_room(&self, m: usize, less: Option<&[u64]>, more: &[u64]) -> bool {
         let base = m * self.p.width();
         more.iter().enumerate().all(|(r, more)| {
@@ -158,39 +160,39 @@ impl<'p> State<'p> {
         })
     }
 
-    /// Number of instances of a group on a member.
+    /// Counts group `g`'s instances on member `m`.
     pub fn mates(&self, g: u32, m: u32) -> u32 {
         self.mates[g as usize].iter().find(|(at, _)| *at == m).map_or(0, |(_, n)| *n)
     }
 
-    /// Number of instances of a group in a failure domain.
+    /// Counts group `g`'s instances in a failure domain.
     pub fn mates_within(&self, g: u32, domain: u32) -> u32 {
         let within = self.mates[g as usize].iter().filter(|(m, _)| self.p.domain[*m as usize] == domain);
         within.map(|(_, n)| n).sum()
     }
 
-    /// The members with instances of a group, with the number on each.
+    /// Returns the members that host group `g`'s instances, with the count on each.
     pub fn spread_of(&self, g: u32) -> &[(u32, u32)] {
         &self.mates[g as usize]
     }
 
-    /// The pairs of a group that are against its mode.
+    /// Counts the pairs that violate group `g`'s mode.
     pub fn violating_pairs(&self, g: u32) -> Pairs {
         let counts = self.mates[g as usize].iter().map(|(m, n)| (self.p.domain[*m as usize], u64::from(*n)));
         self.p.groups[g as usize].violating_pairs(counts)
     }
 
-    /// The pairs of all groups that are against their modes.
+    /// Counts the violating pairs of all groups.
     pub fn all_violating_pairs(&self) -> Pairs {
         (0..self.p.groups.len() as u32).map(|g| self.violating_pairs(g)).sum()
     }
 
-    /// An instance's group.
+    /// Returns the index and definition of instance `i`'s group, if it has one.
     pub fn group_of(&self, i: u32) -> Option<(u32, &'p Group)> {
         self.p.group[i as usize].map(|g| (g, &self.p.groups[g as usize]))
     }
 
-    /// By how many violating pairs a move makes the instance's group worse; negative if it gets better.
+    /// Returns the change in violating pairs if instance `i` moves to member `to`. Negative values are improvements.
     pub fn pairs_change(&self, i: u32, to: u32) -> PairsChange {
         let Some((g, group)) = self.group_of(i) else { return (0, 0) };
         let from = self.at[i as usize];
@@ -205,7 +207,7 @@ impl<'p> State<'p> {
         }
     }
 
-    /// Whether the rules of an instance's group allow it on a member.
+    /// Returns true if the strict rules of instance `i`'s group allow it on member `to`.
     fn group_allows(&self, i: u32, to: u32) -> bool {
         let Some((g, group)) = self.group_of(i) else { return true };
         let domain = self.p.domain[to as usize];
@@ -214,7 +216,7 @@ impl<'p> State<'p> {
             && (!group.strictly_across_domains() || self.mates_within(g, domain) == itself)
     }
 
-    /// Whether an instance may be moved to a member, regardless of room.
+    /// Returns true if the rules allow moving instance `i` to member `to`, ignoring capacity.
     pub fn may_go(&self, i: u32, to: u32) -> bool {
         self.p.fixed[i as usize].is_none()
             && self.at[i as usize] != to
@@ -222,19 +224,19 @@ impl<'p> State<'p> {
             && self.group_allows(i, to)
     }
 
-    /// Whether an instance can be moved to a member now.
+    /// Returns true if the move is allowed and the instance fits on member `to` now.
     pub fn can_go(&self, i: u32, to: u32) -> bool {
         self.may_go(i, to) && self.has_room(to as usize, None, self.p.demand_of(i as usize))
     }
 
-    /// Makes a move and records it in the journal.
+    /// Moves an instance and records the move in the journal.
     pub fn go(&mut self, i: u32, to: u32) {
         let from = self.at[i as usize];
         self.journal.push((i, from, to));
         self.put(i, to);
     }
 
-    /// Undoes the moves made since the journal had this length.
+    /// Undoes moves until the journal has `length` entries.
     pub fn back_to(&mut self, length: usize) {
         while self.journal.len() > length {
             if let Some((i, from, _)) = self.journal.pop() {
@@ -243,7 +245,7 @@ impl<'p> State<'p> {
         }
     }
 
-    /// Puts an instance on a member without a journal entry.
+    /// Moves an instance without recording it in the journal.
     pub fn put(&mut self, i: u32, to: u32) {
         let (i, from) = (i as usize, self.at[i as usize]);
         let (a, b, width) = (from as usize, to as usize, self.p.width());
@@ -290,7 +292,7 @@ impl<'p> State<'p> {
     }
 }
 
-/// An overhang as an integer in billionths, for ordering: finer than any difference that matters.
+/// Converts an excess to an integer sort key in parts per billion, which is finer than any meaningful difference.
 pub fn key(over: f64) -> i64 {
     (over * 1e9) as i64
 }

@@ -1,6 +1,4 @@
-//! Explains in numbers and names why there is no room.
-//!
-//! Owns the texts of refusals about room. Does not decide whether there is room.
+//! Builds the messages that explain why no member can accept an instance, with the relevant names and amounts.
 
 use crate::{
     plan::Hindrance,
@@ -10,10 +8,10 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// How many members are named; the others are only counted.
+/// Maximum number of members to name in a message. Any others are only counted.
 const NAMED: usize = 3;
 
-/// Free amount of a resource on a member.
+/// Returns the free amount of resource `r` on member `m`.
 pub fn free(state: &State<'_>, m: usize, r: usize) -> u64 {
     let at = m * state.p.width() + r;
     match state.p.usable[at] {
@@ -22,7 +20,7 @@ pub fn free(state: &State<'_>, m: usize, r: usize) -> u64 {
     }
 }
 
-/// A demand as text: `4 GiB of memory and 2 CPUs`.
+/// Formats a demand, such as `4 GiB of memory and 2 CPUs`.
 pub fn amounts(p: &Problem<'_>, demand: &[u64]) -> String {
     let asked: Vec<String> = demand
         .iter()
@@ -36,8 +34,8 @@ pub fn amounts(p: &Problem<'_>, demand: &[u64]) -> String {
     if asked.is_empty() { "nothing".to_owned() } else { asked.join(" and ") }
 }
 
-/// Why no member has room for an instance: names the scarcest resource and the member with the most of it free. With
-/// `certain`, only instances that can never be moved count as used.
+/// Explains why no member has capacity for instance `i`, naming the scarcest resource and the member that has the most
+/// of it free. If `certain` is set, only immovable instances count as load.
 pub fn no_room(state: &State<'_>, i: usize, certain: bool) -> String {
     let p = state.p;
     let enter: Vec<usize> = p.classes[p.class[i] as usize].enter.iter().collect();
@@ -51,14 +49,16 @@ pub fn no_room(state: &State<'_>, i: usize, certain: bool) -> String {
     };
     lacking(p, &enter.into_iter().filter(|m| *m != at).collect::<Vec<_>>(), p.demand_of(i), &free)
         .unwrap_or_else(|| {
-            "every member with room is blocked by its group, or by instances that would have to move first"
+            "every member with enough capacity is ruled out by the instance's group, or by other instances \
+             that would have to move first"
                 .to_owned()
         })
-        + if certain { ", even if everything movable were moved away" } else { "" }
+        + if certain { ", even if all movable instances were moved away" } else { "" }
         + &elsewhere(p, i)
 }
 
-/// Which resource is lacking, and which member has the most of it free; none if some member has enough of each.
+/// Describes the resource that `members` lack and the member that has the most of it free. Returns `None` if any member
+/// has enough of every resource.
 pub fn lacking(
     p: &Problem<'_>,
     members: &[usize],
@@ -73,7 +73,7 @@ pub fn lacking(
     if without.len() < members.len() || members.is_empty() {
         return None;
     }
-    // The resource that is lacking on the most members; the first of several.
+    // Pick the resource that the most members lack. Ties go to the first resource.
     let (r, _) = (0..p.width())
         .map(|r| (r, without.iter().filter(|m| demand[r] > 0 && free(**m, r) < demand[r]).count()))
         .max_by_key(|(r, n)| (*n, std::cmp::Reverse(*r)))?;
@@ -83,25 +83,25 @@ pub fn lacking(
     let of = if *resource == problem::Resource::Cpu { String::new() } else { format!(" of {resource}") };
     Some(match most >= demand[r] {
         false => format!(
-            "no member has {}{of} free: the most is {}, on {}",
+            "no member has {}{of} free: the most available is {}, on {}",
             resource.show(demand[r]),
             resource.show(most),
             p.members[m].name
         ),
         true => format!(
-            "no member has {} free at once: members with {}{of} lack something else",
+            "no single member has {} free: the members with {}{of} free lack another resource",
             amounts(p, demand),
             resource.show(demand[r])
         ),
     })
 }
 
-/// Why no member may accept an instance at all.
+/// Explains why no other member is eligible for instance `i`.
 pub fn nowhere(p: &Problem<'_>, i: usize) -> String {
-    format!("no other member may accept it{}", elsewhere(p, i))
+    format!("no other member is eligible for the instance{}", elsewhere(p, i))
 }
 
-/// The members that may not accept an instance, by reason, as text.
+/// Lists the members that are not eligible for instance `i`, grouped by reason.
 fn elsewhere(p: &Problem<'_>, i: usize) -> String {
     let workload = &p.instances[i].workload;
     let roles = InstanceSettings::of(workload).roles;
@@ -117,7 +117,7 @@ fn elsewhere(p: &Problem<'_>, i: usize) -> String {
     hindered(&reasons)
 }
 
-/// Members by hindrance as text: `; n1, n2, n3 and 7 more: has no pool fast; n4: is offline`.
+/// Formats members by reason, such as `; n1, n2, n3 and 7 more: has no pool fast; n4: is offline`.
 pub fn hindered(reasons: &BTreeMap<Hindrance, Vec<&str>>) -> String {
     reasons
         .iter()

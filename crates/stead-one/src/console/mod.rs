@@ -1,8 +1,9 @@
-//! The console of a VM: a VNC server with a terminal that runs a command in the instance.
+//! A VM's console: a VNC server that shows a terminal running a command in the instance.
 //!
-//! Owns its start and end. It is a separate process ([`serve`]), because it outlives the script that starts it, and is
-//! identified by the lock on its directory: a process id in a file proves nothing. It ends with its instance. The
-//! protocol is in [`rfb`], the terminal and its picture in [`screen`], keys in [`keys`].
+//! This module starts and stops the console. The server ([`serve`]) is a separate process because it outlives the
+//! script that starts it, and it exits when its instance stops. It holds a lock file while it runs; a PID file alone
+//! could be stale. See [`rfb`] for the protocol, [`screen`] for terminal emulation and rendering, and [`keys`] for
+//! keyboard input.
 
 pub mod keys;
 pub mod rfb;
@@ -33,32 +34,29 @@ use stead_incus::Endpoint;
 use stead_model::Failure;
 use stead_model::format::{self, Format, Stored};
 
-/// Time limit for a console to listen or report an error.
+/// How long to wait for a new console to start listening or report an error.
 const UP_PATIENCE: Duration = Duration::from_secs(10);
-/// Time limit for a console to end before it is killed.
+/// How long to wait after SIGTERM before sending SIGKILL.
 const END_PATIENCE: Duration = Duration::from_secs(5);
 const GLANCE: Duration = Duration::from_millis(20);
 
-/// The configuration of a console process, in a file that only root can read.
+/// The configuration of a console process. It is stored in a file that only root can read.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spec {
-    /// The instance.
     pub instance: String,
-    /// The engine's socket.
+    /// Path of the engine's Unix socket.
     pub socket: PathBuf,
-    /// Where it listens.
     pub listen: IpAddr,
-    /// Where it listens.
     pub port: u16,
-    /// A secret; `None`: everyone may connect.
+    /// The VNC password. With `None`, clients connect without authentication.
     pub password: Option<String>,
-    /// Program and arguments.
+    /// The command to run in the instance, with its arguments.
     pub command: Vec<String>,
-    /// Pixels.
+    /// Screen width in pixels.
     pub width: u16,
-    /// Pixels.
+    /// Screen height in pixels.
     pub height: u16,
-    /// Seconds without a key after which the command ends; 0: never.
+    /// The command is stopped after this many seconds without keyboard input. 0 disables the timeout.
     pub timeout_s: u32,
 }
 
@@ -77,47 +75,40 @@ impl std::fmt::Debug for Spec {
 
 impl Failure for ConsoleError {}
 
-/// A console could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum ConsoleError {
-    /// Its files cannot be written.
-    #[error("cannot prepare the console in {}", .path.display())]
+    #[error("cannot write the console's files to {}", .path.display())]
     Prepare {
-        /// Its directory.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// Its process cannot be started.
-    #[error("cannot run the console of {instance}")]
+    #[error("cannot spawn the console process for {instance}")]
     Run {
-        /// Whose.
         instance: InstanceName,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It ended at once.
-    #[error("the console of {instance} did not start: {said}")]
+    /// The process exited or timed out before it started listening.
+    #[error("the console for {instance} failed to start: {said}")]
     NotUp {
-        /// Whose.
         instance: InstanceName,
-        /// Its output.
+        /// The contents of the console's log.
         said: String,
     },
 }
 
-/// The console by GRAPHICS and lxdrc; `Err`: why there is none.
+/// Builds the console configuration from the VM's GRAPHICS section and lxdrc.
 ///
 /// # Errors
-/// It would be open to everyone.
+/// Fails if the console would accept remote connections without a password and lxdrc does not allow that.
 pub fn spec(rc: &Lxdrc, socket: &Path, name: &InstanceName, graphics: &Graphics) -> Result<Spec, String> {
     let listen = graphics.listen.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
     let password = graphics.password.clone();
     if password.is_none() && !listen.is_loopback() && !rc.vnc.allow_no_password {
         return Err(format!(
-            "no console on {listen}:{}: without a password it would be open to everyone (set GRAPHICS/PASSWD, LISTEN=127.0.0.1, or :allow_no_password: in lxdrc)",
+            "console disabled: {listen}:{} would accept remote connections without a password (set \
+             GRAPHICS/PASSWD or LISTEN=127.0.0.1 in the template, or :allow_no_password: in lxdrc)",
             graphics.port
         ));
     }
@@ -135,11 +126,10 @@ pub fn spec(rc: &Lxdrc, socket: &Path, name: &InstanceName, graphics: &Graphics)
     })
 }
 
-/// Starts the console of a running instance, in place of an existing one. Returns a note for the log: a missing console
-/// is no reason to keep a VM from running.
+/// Starts the console of a running instance, replacing any existing console.
 ///
-/// # Errors
-/// It could not be started.
+/// Returns warnings for the VM's log. A console that is disabled for lack of a password is only a warning, because the
+/// VM can run without it.
 pub fn start(
     context: &Context,
     place: &Place,
@@ -173,14 +163,14 @@ pub fn start(
         .env_clear()
         .current_dir("/")
         .stdin(Stdio::null())
-        // The caller of the script waits until its output is closed, so the console must not hold it open.
+        // OpenNebula waits for EOF on the script's output, so the console must not inherit it.
         .stdout(Stdio::piped())
         .stderr(log)
         .process_group(0);
     let mut child = command.spawn().map_err(run)?;
     let mut ready = [0; 1];
     let mut stdout = child.stdout.take();
-    // It writes a byte once it listens, and ends without one if it cannot.
+    // The child writes one byte once it is listening. If it fails, it exits without writing.
     let up = stdout
         .as_mut()
         .is_some_and(|out| wait_readable(out, UP_PATIENCE) && out.read_exact(&mut ready).is_ok());
@@ -200,7 +190,7 @@ fn wait_readable(fd: &impl std::os::fd::AsFd, patience: Duration) -> bool {
     poll(&mut fds, Some(&timeout)).is_ok_and(|n| n > 0)
 }
 
-/// Ends the console of an instance, if it has one.
+/// Stops the instance's console, if there is one, and removes its files.
 pub fn end(place: &Place, name: &InstanceName) {
     let directory = directory(place, name);
     let lock = directory.join("lock");
@@ -222,7 +212,7 @@ pub fn end(place: &Place, name: &InstanceName) {
     let _ = fs::remove_dir_all(&directory);
 }
 
-/// The process that holds a lock.
+/// Returns the PID of the process that holds the lock, or `None` if the lock is free.
 fn holder(lock: &Path) -> Option<i32> {
     let file = File::options().read(true).write(true).open(lock).ok()?;
     if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {

@@ -1,8 +1,8 @@
-//! The RFB protocol (RFC 6143), versions 3.3, 3.7 and 3.8, between a VNC client and the console.
+//! The server side of the RFB (VNC) protocol, versions 3.3, 3.7 and 3.8 (RFC 6143).
 //!
-//! Owns messages as values and bytes, the authentication, pixel formats and encodings (raw and zlib). Own code, because
-//! no suitable crate was found: the only maintained server admits a client that asks for "no authentication" even if a
-//! password is set. Does not own sockets or the terminal.
+//! This module parses and encodes messages, and implements authentication, pixel formats and the raw and zlib
+//! encodings. It does no I/O and no terminal emulation. It does not use a crate because the only maintained RFB server
+//! accepts clients that request "no authentication" even when a password is set.
 
 use super::screen::{CELL_HEIGHT, CELL_WIDTH, Font, Picture};
 use des::{
@@ -11,15 +11,15 @@ use des::{
 };
 use flate2::{Compress, Compression, FlushCompress, Status};
 
-/// The offered version.
+/// The protocol version that the server offers.
 pub const VERSION: &[u8; 12] = b"RFB 003.008\n";
 /// Security type: no authentication.
 pub const SECURITY_NONE: u8 = 1;
-/// Security type: a challenge encrypted with the password.
+/// Security type: VNC authentication, in which the client encrypts a challenge with the password.
 pub const SECURITY_VNC: u8 = 2;
-/// Most encodings accepted from a client.
+/// Maximum number of encodings that a client may list.
 const MAX_ENCODINGS: usize = 256;
-/// Longest clipboard text that is skipped; a longer one ends the connection.
+/// Maximum size of a clipboard message. Smaller ones are ignored; a larger one closes the connection.
 pub const MAX_CUT_TEXT_BYTES: usize = 1 << 20;
 
 const ENCODING_RAW: i32 = 0;
@@ -27,20 +27,21 @@ const ENCODING_ZLIB: i32 = 6;
 const ENCODING_DESKTOP_SIZE: i32 = -223;
 const ENCODING_EXTENDED_DESKTOP_SIZE: i32 = -308;
 
-/// Result of a client's request for another size (ExtendedDesktopSize's status).
+/// The ExtendedDesktopSize status code that answers a client's resize request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resized {
-    /// Applied, in whole cells.
+    /// The screen was resized, rounded down to a multiple of the cell size.
     Done = 0,
-    /// A size that a terminal cannot have.
+    /// The requested size is outside the supported range.
     Impossible = 3,
 }
-/// ExtendedDesktopSize's reasons.
+/// Reason codes of the ExtendedDesktopSize pseudo-encoding.
 const REASON_SERVER: u16 = 0;
 const REASON_THIS_CLIENT: u16 = 1;
 const REASON_OTHER_CLIENT: u16 = 2;
 
-/// The client's minor version in its greeting: 3, 7 or 8. Unknown ones count as 3.3.
+/// Parses the client's ProtocolVersion message and returns minor version 3, 7 or 8. Unknown versions below 7 are
+/// treated as 3.3.
 pub fn minor_version(greeting: &[u8; 12]) -> Option<u8> {
     let text = std::str::from_utf8(greeting).ok()?.strip_prefix("RFB 003.")?;
     match text.trim_end().parse::<u16>().ok()? {
@@ -50,7 +51,8 @@ pub fn minor_version(greeting: &[u8; 12]) -> Option<u8> {
     }
 }
 
-/// The correct answer to a challenge. The protocol uses the password's first 8 bytes, each with its bits reversed.
+/// Computes the expected response to a VNC authentication challenge. The DES key is the first 8 bytes of the password,
+/// with the bits of each byte reversed.
 pub fn response(password: &str, challenge: &[u8; 16]) -> [u8; 16] {
     let mut key = [0; 8];
     for (k, byte) in key.iter_mut().zip(password.bytes()) {
@@ -68,27 +70,26 @@ pub fn response(password: &str, challenge: &[u8; 16]) -> [u8; 16] {
     answer
 }
 
-/// Whether two answers are equal, in constant time.
+/// Compares two challenge responses in constant time.
 pub fn same(a: &[u8; 16], b: &[u8; 16]) -> bool {
     a.iter().zip(b).fold(0, |all, (a, b)| all | (a ^ b)) == 0
 }
 
-/// How pixels are sent.
+/// The PIXEL_FORMAT structure (RFC 6143, section 7.4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PixelFormat {
-    /// 8, 16 or 32.
+    /// Bits per pixel: 8, 16 or 32.
     pub bits: u8,
-    /// Whether the most significant byte comes first.
     pub big_endian: bool,
-    /// Largest value and bit position of red, green and blue.
+    /// The maximum value and bit shift of the red, green and blue channels.
     pub channels: [(u16, u8); 3],
 }
 
 impl PixelFormat {
-    /// The offered format: 32 bits, `00rrggbb`.
+    /// The format that the server offers: 32 bits per pixel, `00rrggbb`.
     pub const NATIVE: Self = Self { bits: 32, big_endian: false, channels: [(255, 16), (255, 8), (255, 0)] };
 
-    /// The 16 bytes of the protocol.
+    /// Encodes the format in its 16-byte wire representation.
     pub fn to_bytes(self) -> [u8; 16] {
         let mut bytes = [0; 16];
         bytes[0] = self.bits;
@@ -101,7 +102,8 @@ impl PixelFormat {
         }
         bytes
     }
-    /// Parses them. A palette (no true colour) becomes 8-bit colour, which such a client shows best.
+    /// Parses the wire representation. A request for a colour map gets 8-bit true colour, which is the best fit for
+    /// such clients.
     pub fn from_bytes(bytes: &[u8; 16]) -> Option<Self> {
         if bytes[3] == 0 {
             return Some(Self { bits: 8, big_endian: false, channels: [(7, 0), (7, 3), (3, 6)] });
@@ -122,45 +124,38 @@ impl PixelFormat {
     }
 }
 
-/// A client's message after the handshake.
+/// A client-to-server message (RFC 6143, section 7.5).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Said {
-    /// It sets the pixel format.
     Format(PixelFormat),
-    /// It lists its encodings.
     Encodings(Vec<i32>),
-    /// It requests an update.
     Update {
-        /// Only what changed.
+        /// If true, the client needs only the regions that changed.
         incremental: bool,
     },
-    /// A key.
     Key {
-        /// Its X11 number.
+        /// The X11 keysym.
         key: u32,
-        /// Whether it is pressed, not released.
+        /// True for a key press, false for a release.
         down: bool,
     },
-    /// It requests another screen size.
+    /// Requests a new screen size, in pixels.
     Size {
-        /// Pixels.
         width: u16,
-        /// Pixels.
         height: u16,
     },
-    /// The pointer or the clipboard, which a terminal ignores.
+    /// A pointer or clipboard event. The terminal has no use for either.
     Nothing,
 }
 
-/// A client that violates the protocol.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the client sent {0}")]
+#[error("RFB protocol error: the client sent {0}")]
 pub struct Nonsense(pub &'static str);
 
-/// Takes one message from the beginning of `bytes`; `None`: it is incomplete.
+/// Removes one message from the front of `bytes` and returns it. Returns `None` if the message is incomplete.
 ///
 /// # Errors
-/// [`Nonsense`]: the client must be disconnected.
+/// Fails if the message is invalid. The caller must then disconnect the client.
 pub fn take(bytes: &mut Vec<u8>) -> Result<Option<Said>, Nonsense> {
     let Some(kind) = bytes.first() else { return Ok(None) };
     let u16_at = |at: usize| bytes.get(at..at + 2).map(|b| u16::from_be_bytes([b[0], b[1]]));
@@ -170,7 +165,7 @@ pub fn take(bytes: &mut Vec<u8>) -> Result<Option<Said>, Nonsense> {
             let Some(format) = bytes.get(4..20) else { return Ok(None) };
             let mut sixteen = [0; 16];
             sixteen.copy_from_slice(format);
-            let format = PixelFormat::from_bytes(&sixteen).ok_or(Nonsense("an impossible pixel format"))?;
+            let format = PixelFormat::from_bytes(&sixteen).ok_or(Nonsense("an invalid pixel format"))?;
             (20, Said::Format(format))
         }
         2 => {
@@ -191,10 +186,10 @@ pub fn take(bytes: &mut Vec<u8>) -> Result<Option<Said>, Nonsense> {
         5 => (6, Said::Nothing),
         6 => {
             let Some(length) = u32_at(4) else { return Ok(None) };
-            // The extended clipboard has negative lengths.
+            // The extended clipboard extension encodes its length as a negative number.
             let length = (length as i32).unsigned_abs() as usize;
             if length > MAX_CUT_TEXT_BYTES {
-                return Err(Nonsense("a clipboard that is too large"));
+                return Err(Nonsense("a clipboard message larger than 1 MiB"));
             }
             (8 + length, Said::Nothing)
         }
@@ -204,7 +199,7 @@ pub fn take(bytes: &mut Vec<u8>) -> Result<Option<Said>, Nonsense> {
             };
             (8 + 16 * usize::from(*screens), Said::Size { width, height })
         }
-        _ => return Err(Nonsense("an unknown message")),
+        _ => return Err(Nonsense("an unknown message type")),
     };
     if bytes.len() < length {
         return Ok(None);
@@ -213,7 +208,7 @@ pub fn take(bytes: &mut Vec<u8>) -> Result<Option<Said>, Nonsense> {
     Ok(Some(said))
 }
 
-/// ServerInit: size, format, name.
+/// Encodes the ServerInit message with the screen size, pixel format and desktop name.
 pub fn server_init(size: (u16, u16), name: &str) -> Vec<u8> {
     let mut out = Vec::new();
     out.extend(size.0.to_be_bytes());
@@ -224,7 +219,8 @@ pub fn server_init(size: (u16, u16), name: &str) -> Vec<u8> {
     out
 }
 
-/// What one client has been sent, and its format and encodings.
+/// Encodes framebuffer updates for one client. Tracks the client's pixel format, its encodings and the last frame it
+/// received.
 pub struct View {
     format: PixelFormat,
     zlib: Option<Compress>,
@@ -250,27 +246,28 @@ impl Default for View {
 }
 
 impl View {
-    /// Sets the pixel format of later updates.
+    /// Sets the pixel format for subsequent updates.
     pub fn set_format(&mut self, format: PixelFormat) {
         self.format = format;
         self.shown = None;
     }
-    /// Sets the client's encodings.
+    /// Records which encodings the client supports.
     pub fn set_encodings(&mut self, encodings: &[i32]) {
         self.wants_zlib = encodings.contains(&ENCODING_ZLIB);
         self.resizes = encodings.contains(&ENCODING_DESKTOP_SIZE);
         let extended = encodings.contains(&ENCODING_EXTENDED_DESKTOP_SIZE);
-        // A first rectangle with the present size tells the client that it may request another one.
+        // Force a full update: its ExtendedDesktopSize rectangle signals to the client that the server accepts resize
+        // requests.
         if extended && !self.extended {
             self.shown = None;
         }
         self.extended = extended;
     }
-    /// Reports the result of this client's size request in the next update.
+    /// Queues the result of this client's resize request for the next update.
     pub fn answer(&mut self, resized: Resized) {
         self.answer = Some(resized);
     }
-    /// Makes the next update show everything.
+    /// Makes the next update redraw the full screen.
     pub fn forget(&mut self) {
         if let Some(shown) = &mut self.shown {
             for look in &mut shown.looks {
@@ -278,7 +275,7 @@ impl View {
             }
         }
     }
-    /// The message that updates the client to `picture`; `None`: nothing changed.
+    /// Encodes a FramebufferUpdate that brings the client up to date with `picture`. Returns `None` if nothing changed.
     pub fn update(&mut self, picture: &Picture, font: &Font) -> Option<Vec<u8>> {
         let mut rectangles = Vec::new();
         let mut count = 0_u16;
@@ -294,7 +291,7 @@ impl View {
             };
             let status = answer.map_or(0, |a| a as u16);
             head(&mut rectangles, (reason, status), (width, height), ENCODING_EXTENDED_DESKTOP_SIZE);
-            // One screen that covers everything.
+            // Report a single screen that covers the framebuffer.
             rectangles.extend([1, 0, 0, 0]);
             rectangles.extend([0, 0, 0, 0, 0, 0, 0, 0]);
             rectangles.extend(width.to_be_bytes());
@@ -339,7 +336,7 @@ impl View {
             self.format.put(*pixel, &mut bytes);
         }
         if self.wants_zlib {
-            // One stream for the whole connection, as the protocol demands.
+            // The protocol requires a single zlib stream per connection.
             let stream = self.zlib.get_or_insert_with(|| Compress::new(Compression::fast(), true));
             let mut packed = Vec::with_capacity(bytes.len() / 4 + 64);
             let (mut input, start) = (&bytes[..], stream.total_in());
@@ -378,17 +375,17 @@ mod tests {
 
     #[test]
     fn the_password_is_a_des_key_with_reversed_bytes() {
-        // Known answer: DES with key 0123456789abcdef of "Now is t" is 3fa40e8a984d4815 (FIPS 81). The password is that key
-        // with each byte's bits reversed.
+        // Known answer from FIPS 81: DES encrypts "Now is t" to 3fa40e8a984d4815 with key 0123456789abcdef. The
+        // password is derived from that key by reversing the bits of each byte.
         let password: String =
             [0x01_u8, 0x23, 0x45, 0x67].map(|b| char::from(b.reverse_bits() & 0x7f)).iter().collect();
         let challenge = *b"Now is tNow is t";
         let answer = response(&password, &challenge);
-        assert_eq!(answer[..8], answer[8..], "two equal blocks");
+        assert_eq!(answer[..8], answer[8..], "equal plaintext blocks must encrypt to equal blocks");
         assert!(same(&answer, &response(&password, &challenge)));
         assert!(!same(&answer, &response("other", &challenge)));
         assert_eq!(response("12345678", &challenge), response("123456789", &challenge));
-        // Of "" the key is zero: DES of zeros with it is 8ca64de9c1b123a7.
+        // An empty password gives the all-zero key, which encrypts a zero block to 8ca64de9c1b123a7.
         assert_eq!(response("", &[0; 16])[..8], [0x8c, 0xa6, 0x4d, 0xe9, 0xc1, 0xb1, 0x23, 0xa7]);
     }
 
@@ -415,14 +412,14 @@ mod tests {
         assert_eq!(first.len(), 4 + 3 * 12 + 80 * 48 * 4);
         assert_eq!(view.update(&screen.picture(), &font), None);
         screen.print(b"x");
-        // The letter and the cursor after it: two cells of the first row.
+        // Two cells in the first row changed: the letter, and the cursor after it.
         let update = view.update(&screen.picture(), &font).unwrap();
         assert_eq!(update[..16], [0, 0, 0, 1, 0, 0, 0, 0, 0, 16, 0, 16, 0, 0, 0, 0]);
         view.set_encodings(&[ENCODING_ZLIB, ENCODING_DESKTOP_SIZE]);
         screen.resize(160, 48);
         let update = view.update(&screen.picture(), &font).unwrap();
         assert_eq!(update[4..16], [0, 0, 0, 0, 0, 160, 0, 48, 0xff, 0xff, 0xff, 0x21]);
-        assert!(update.len() < 1000, "zlib does not pack: {}", update.len());
+        assert!(update.len() < 1000, "the update was not compressed: {} bytes", update.len());
     }
 
     #[test]
@@ -430,7 +427,7 @@ mod tests {
         let mut screen = Screen::new(80, 48);
         let (mut view, font) = (View::default(), Font::default());
         view.set_encodings(&[ENCODING_EXTENDED_DESKTOP_SIZE]);
-        // Reason, status, size and number of screens of the first rectangle.
+        // Returns the reason, status, size and screen count from the next update's first rectangle.
         let told = |view: &mut View, screen: &Screen| {
             let update = view.update(&screen.picture(), &font).unwrap();
             assert_eq!(update[12..16], ENCODING_EXTENDED_DESKTOP_SIZE.to_be_bytes());
@@ -442,7 +439,7 @@ mod tests {
         screen.resize(240, 48);
         view.answer(Resized::Done);
         assert_eq!(told(&mut view, &screen), (vec![0, 1, 0, 0, 0, 240, 0, 48], 1));
-        // Nothing changed, but there is still an answer.
+        // A rejected request still gets a reply, although the screen is unchanged.
         view.answer(Resized::Impossible);
         assert_eq!(told(&mut view, &screen), (vec![0, 1, 0, 3, 0, 240, 0, 48], 1));
         assert_eq!(view.update(&screen.picture(), &font), None);

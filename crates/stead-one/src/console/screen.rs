@@ -1,6 +1,6 @@
-//! A terminal and its picture: cells of the emulator, drawn with a bitmap font.
+//! Emulates a terminal and renders its cells with a bitmap font.
 //!
-//! Owns the look of each cell. Does not own the clients ([`super::rfb`]).
+//! Sending the result to VNC clients is left to [`super::rfb`].
 
 use alacritty_terminal::{
     Term,
@@ -15,18 +15,18 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// Pixels of a cell.
+/// Cell width in pixels.
 pub const CELL_WIDTH: u16 = 8;
-/// Pixels of a cell.
+/// Cell height in pixels.
 pub const CELL_HEIGHT: u16 = 16;
-/// Replacement for characters without a glyph.
+/// Drawn in place of characters that the font lacks.
 const UNKNOWN: char = '?';
-/// Most bytes of the terminal's answers: a program may send requests without end.
+/// Limits the buffered replies to terminal queries, because a process can send any number of queries.
 const MAX_ANSWER_BYTES: usize = 64 << 10;
 
 const FOREGROUND: u32 = 0x00d0_d0d0;
 const BACKGROUND: u32 = 0x0000_0000;
-/// The sixteen colours of a VGA console.
+/// The 16 colours of the VGA text console.
 const PALETTE: [u32; 16] = [
     0x0000_0000,
     0x00aa_0000,
@@ -46,38 +46,34 @@ const PALETTE: [u32; 16] = [
     0x00ff_ffff,
 ];
 
-/// The look of a cell.
+/// The character and attributes of one terminal cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Look {
-    /// Its character.
     pub character: char,
-    /// `0x00rrggbb`.
+    /// Text colour as `0x00rrggbb`.
     pub foreground: u32,
-    /// `0x00rrggbb`.
+    /// Background colour as `0x00rrggbb`.
     pub background: u32,
-    /// Whether it is underlined.
     pub underline: bool,
 }
 
-/// All cells at one time, row by row.
+/// A snapshot of the terminal's contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Picture {
-    /// Cells in a row.
     pub columns: usize,
-    /// Cells.
+    /// The cells in row-major order.
     pub looks: Vec<Look>,
 }
 
 impl Picture {
-    /// Rows.
     pub fn rows(&self) -> usize {
         self.looks.len() / self.columns.max(1)
     }
-    /// Pixels: width and height.
+    /// Returns the width and height in pixels.
     pub fn size(&self) -> (u16, u16) {
         (self.columns as u16 * CELL_WIDTH, self.rows() as u16 * CELL_HEIGHT)
     }
-    /// As text, without trailing blanks.
+    /// Returns the contents as text, with trailing spaces removed from each line.
     pub fn text(&self) -> String {
         let rows = self.looks.chunks(self.columns.max(1));
         let lines = rows.map(|r| r.iter().map(|l| l.character).collect::<String>().trim_end().to_owned());
@@ -101,7 +97,7 @@ impl Dimensions for Size {
     }
 }
 
-/// The terminal's answers to its program.
+/// Collects the terminal's replies to queries, such as cursor position reports.
 #[derive(Clone, Default)]
 struct Answers(Arc<Mutex<Vec<u8>>>);
 
@@ -116,7 +112,7 @@ impl EventListener for Answers {
     }
 }
 
-/// A terminal.
+/// A terminal emulator.
 pub struct Screen {
     term: Term<Answers>,
     parser: Processor,
@@ -124,10 +120,10 @@ pub struct Screen {
 }
 
 impl Screen {
-    /// An empty terminal with as many cells as fit.
+    /// Creates an empty terminal with as many cells as fit into `width` by `height` pixels.
     pub fn new(width: u16, height: u16) -> Self {
         let answers = Answers::default();
-        // VNC cannot scroll back.
+        // Disable scrollback, which VNC clients cannot access.
         let config = Config { scrolling_history: 0, ..Config::default() };
         Self {
             term: Term::new(config, &fitting(width, height), answers.clone()),
@@ -135,24 +131,24 @@ impl Screen {
             answers,
         }
     }
-    /// Processes the program's output; returns the terminal's answer.
+    /// Feeds command output to the terminal. Returns any replies, which the caller must write to the command's input.
     pub fn print(&mut self, bytes: &[u8]) -> Vec<u8> {
         self.parser.advance(&mut self.term, bytes);
         std::mem::take(&mut *self.answers.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
-    /// Changes its size.
+    /// Resizes the terminal to fit `width` by `height` pixels.
     pub fn resize(&mut self, width: u16, height: u16) {
         self.term.resize(fitting(width, height));
     }
-    /// Columns and rows.
+    /// Returns the number of columns and rows.
     pub fn cells(&self) -> (u16, u16) {
         (self.term.columns() as u16, self.term.screen_lines() as u16)
     }
-    /// Whether the cursor keys are in application mode.
+    /// Returns true if the cursor keys are in application mode.
     pub fn application_keys(&self) -> bool {
         self.term.mode().contains(TermMode::APP_CURSOR)
     }
-    /// Its present picture.
+    /// Returns the current contents, including the cursor.
     pub fn picture(&self) -> Picture {
         let (columns, rows) = (self.term.columns(), self.term.screen_lines());
         let blank = Look { character: ' ', foreground: FOREGROUND, background: BACKGROUND, underline: false };
@@ -194,7 +190,7 @@ impl Screen {
 }
 
 fn fitting(width: u16, height: u16) -> Size {
-    // A smaller terminal is useless, and no screen is larger.
+    // Clamp to a usable range: at least 2 cells, and no more than any real screen shows.
     let cells = |pixels: u16, cell: u16| usize::from((pixels / cell).clamp(2, 1000));
     Size { columns: cells(width, CELL_WIDTH), rows: cells(height, CELL_HEIGHT) }
 }
@@ -211,7 +207,7 @@ fn colour(colour: Color, bold: bool) -> u32 {
     }
 }
 
-/// xterm's 256 colours: 16, a cube of 6, a scale of grey.
+/// Looks up a colour in xterm's 256-colour palette: 16 base colours, a 6x6x6 colour cube and a greyscale ramp.
 fn indexed(n: u8, bold: bool) -> u32 {
     match n {
         0..=7 if bold => PALETTE[usize::from(n) + 8],
@@ -225,10 +221,10 @@ fn indexed(n: u8, bold: bool) -> u32 {
     }
 }
 
-/// Rows of a glyph, a bit a pixel.
+/// A glyph bitmap with one byte per row and one bit per pixel.
 type Glyph = [u8; CELL_HEIGHT as usize];
 
-/// Draws cells.
+/// A bitmap font that renders cells to pixels.
 pub struct Font {
     glyphs: HashMap<char, Glyph>,
     unknown: Glyph,
@@ -241,9 +237,11 @@ impl Default for Font {
     }
 }
 
-/// Parses a font of the Linux console, version 1: `36 04 mode height`, glyphs, and for each the characters it stands
-/// for, in UCS-2 up to FFFF; after FFFE come sequences, which a cell cannot show. The crate's own reader confuses this
-/// version's height with its mode.
+/// Parses a PSF version 1 console font.
+///
+/// The file has a header (`36 04 mode height`), the glyphs, and a Unicode table. For each glyph, the table lists UCS-2
+/// characters terminated by FFFF. Entries after FFFE are multi-character sequences, which are skipped because a cell
+/// holds one character. The font crate's own parser is not used because it confuses the height and mode fields.
 fn psf1(file: &[u8]) -> HashMap<char, Glyph> {
     let mut found = HashMap::new();
     let [0x36, 0x04, mode, height, rest @ ..] = file else { return found };
@@ -272,7 +270,7 @@ impl Font {
         self.glyphs.get(&character).copied().unwrap_or(self.unknown)
     }
 
-    /// Pixels (`0x00rrggbb`) of adjacent cells in one row, line by line.
+    /// Renders adjacent cells of one row. Returns `0x00rrggbb` pixels in row-major order.
     pub fn draw(&self, looks: &[Look]) -> Vec<u32> {
         let width = looks.len() * usize::from(CELL_WIDTH);
         let mut pixels = vec![0; width * usize::from(CELL_HEIGHT)];
@@ -305,7 +303,7 @@ mod tests {
         assert_eq!(picture.looks[6].foreground, PALETTE[1]);
         // The cursor is at row 2, column 3.
         assert_eq!(screen.print(b"\x1b[6n"), b"\x1b[2;3R");
-        assert_eq!(picture.looks[100 + 2].background, FOREGROUND, "the cursor is not seen");
+        assert_eq!(picture.looks[100 + 2].background, FOREGROUND, "the cursor is not visible");
         screen.resize(400, 160);
         assert_eq!(screen.cells(), (50, 10));
         assert_eq!(screen.picture().size(), (400, 160));
@@ -318,7 +316,7 @@ mod tests {
         let drawn = |c| font.draw(&[look(c)]).iter().filter(|p| **p == 1).count();
         assert!(drawn('A') > 20);
         assert_eq!(drawn(' '), 0);
-        assert!(drawn('─') >= 8, "lines are not drawn");
+        assert!(drawn('─') >= 8, "box-drawing characters are not rendered");
         assert_ne!(font.draw(&[look('é')]), font.draw(&[look('?')]));
     }
 

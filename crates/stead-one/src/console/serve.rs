@@ -1,5 +1,5 @@
-//! The console's process: listens, admits clients, runs the command while a client is connected, ends with its
-//! instance.
+//! The console process. It accepts and authenticates VNC clients, runs the command when a client connects, and exits
+//! when the instance stops.
 
 use super::{
     Spec,
@@ -27,47 +27,45 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Most clients of one console.
+/// Maximum number of simultaneous clients per console.
 const MAX_CLIENTS: usize = 8;
-/// Time limit for a client's handshake.
 const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
-/// A client that accepts no data for this long is disconnected.
+/// A client is disconnected if a write to it blocks for this long.
 const SEND_PATIENCE: Duration = Duration::from_secs(30);
-/// Shortest interval between pictures: more would not be visible.
+/// Minimum interval between updates. A higher frame rate would not be visible.
 const FRAME: Duration = Duration::from_millis(20);
-/// Each wrong password delays the next one by this much more, up to [`MAX_PENALTY`].
+/// Each failed login adds this much delay to the next attempt, up to [`MAX_PENALTY`].
 const PENALTY: Duration = Duration::from_secs(1);
 const MAX_PENALTY: Duration = Duration::from_secs(8);
-/// How often the instance is checked, and after how many checks without it the console ends: a restart of the instance
-/// does not end it.
+/// How often to poll the instance's state. The console exits after [`MAX_MISSES`] consecutive polls find it stopped, so
+/// it survives an instance restart.
 const WATCH: Duration = Duration::from_secs(5);
 const MAX_MISSES: u32 = 3;
-/// Sizes that a client may request, in pixels.
+/// The width and height that a client may request, in pixels.
 const SIZES: std::ops::RangeInclusive<u16> = 80..=4096;
 
-/// Input from clients to the terminal.
+/// An event that a client task sends to the terminal task.
 enum Input {
-    /// A client connected.
     Look,
     Typed(Vec<u8>),
     Size(u16, u16),
 }
 
-/// State shown to all clients of a console.
+/// The terminal state that is broadcast to all clients.
 #[derive(Clone)]
 struct Shown {
     picture: Rc<Picture>,
     application_keys: bool,
-    /// Incremented when all clients are disconnected.
+    /// Incremented to disconnect all clients.
     farewells: u32,
-    /// Incremented with each applied size request.
+    /// Incremented each time a resize request is applied.
     resizes: u32,
 }
 
-/// Runs the console with its files in `directory`, until its instance stops or a signal ends it.
+/// Runs the console that is configured in `directory`, until the instance stops or the process receives SIGTERM.
 ///
 /// # Errors
-/// Its files cannot be used, or the port is taken.
+/// Fails if the lock or configuration file is unusable, or if the port is already in use.
 pub fn serve(directory: &Path) -> io::Result<()> {
     let mut lock = File::options().write(true).create(true).truncate(false).open(directory.join("lock"))?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
@@ -76,7 +74,7 @@ pub fn serve(directory: &Path) -> io::Result<()> {
     let spec: Spec = stead_model::format::decode(fs::read(directory.join("spec.json"))?)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let ended = LocalSet::new().block_on(&runtime, console(spec));
-    // A resolver or a file read that hangs must not keep the process.
+    // Do not wait for blocking tasks: a hung DNS lookup or file read must not keep the process alive.
     runtime.shutdown_background();
     drop(lock);
     ended
@@ -89,7 +87,7 @@ async fn console(spec: Spec) -> io::Result<()> {
     })?;
     let mut terminate = signal(SignalKind::terminate())?;
     let client = Client::discover(Endpoint::Unix(spec.socket.clone())).await.map_err(io::Error::other)?;
-    // The starter waits for this byte. Later output is not read.
+    // The parent process waits for this byte and does not read any further output.
     io::stdout().write_all(b"+").and_then(|()| io::stdout().flush())?;
 
     let screen = Screen::new(spec.width, spec.height);
@@ -107,14 +105,14 @@ async fn console(spec: Spec) -> io::Result<()> {
     }
 }
 
-/// Returns when the instance has not run for a while.
+/// Waits until the instance has been stopped for [`MAX_MISSES`] consecutive polls.
 async fn gone(client: &Client, instance: &str) {
     let mut misses = 0;
     while misses < MAX_MISSES {
         sleep(WATCH).await;
         match client.instance_state(PROJECT, instance).await {
             Ok(state) if matches!(state.status.as_str(), "Running" | "Frozen") => misses = 0,
-            // A daemon that is being restarted does not answer.
+            // Ignore unanswered polls, because the engine may be restarting.
             Err(error) if error.is_silence() => {}
             _ => misses += 1,
         }
@@ -133,8 +131,8 @@ async fn accept(
         let (socket, _) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(e) => {
-                // Out of descriptors, or the client was gone at once.
-                stead_os::note(format_args!("accept: {e}"));
+                // Accept fails if the process is out of file descriptors or the client has already disconnected.
+                stead_os::note(format_args!("cannot accept a VNC connection: {e}"));
                 sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -146,9 +144,9 @@ async fn accept(
         let (clients, penalty) = (Rc::clone(&clients), Rc::clone(&penalty));
         let (spec, input, shown) = (Rc::clone(&spec), input.clone(), shown.clone());
         tokio::task::spawn_local(async move {
-            // An error ends only this client.
+            // An error closes only this client's connection.
             if let Err(error) = serve_client(socket, &spec, &penalty, input, shown).await {
-                stead_os::note(format_args!("client: {error}"));
+                stead_os::note(format_args!("VNC client disconnected: {error}"));
             }
             clients.set(clients.get() - 1);
         });
@@ -175,7 +173,7 @@ async fn serve_client(
     let mut wants = false;
     let mut last = Instant::now() - FRAME;
     let farewells = shown.borrow().farewells;
-    // The count of applied size requests at this client's own.
+    // The value of `resizes` when this client requested a resize. The request is complete once the counter changes.
     let mut wished: Option<u32> = None;
     loop {
         if wished.is_some_and(|before| before != shown.borrow().resizes) {
@@ -235,13 +233,13 @@ async fn send(socket: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
     timeout(SEND_PATIENCE, socket.write_all(bytes)).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
-/// The handshake up to ClientInit, which nobody passes without the password, if there is one.
+/// Performs the handshake up to and including ClientInit. If a password is set, the client must authenticate.
 async fn greet(socket: &mut TcpStream, spec: &Spec, penalty: &Cell<Duration>) -> io::Result<()> {
     let refuse = |why: &str| io::Error::new(io::ErrorKind::PermissionDenied, why.to_owned());
     socket.write_all(rfb::VERSION).await?;
     let mut greeting = [0; 12];
     socket.read_exact(&mut greeting).await?;
-    let minor = rfb::minor_version(&greeting).ok_or_else(|| refuse("not a VNC client"))?;
+    let minor = rfb::minor_version(&greeting).ok_or_else(|| refuse("the greeting is not an RFB version string"))?;
     let kind = if spec.password.is_some() { rfb::SECURITY_VNC } else { rfb::SECURITY_NONE };
     if minor == 3 {
         socket.write_all(&u32::from(kind).to_be_bytes()).await?;
@@ -249,7 +247,7 @@ async fn greet(socket: &mut TcpStream, spec: &Spec, penalty: &Cell<Duration>) ->
         socket.write_all(&[1, kind]).await?;
         let chosen = socket.read_u8().await?;
         if chosen != kind {
-            return Err(refuse("it chose a security type that was not offered"));
+            return Err(refuse("the client selected a security type that the server did not offer"));
         }
     }
     if let Some(password) = &spec.password {
@@ -274,16 +272,16 @@ async fn greet(socket: &mut TcpStream, spec: &Spec, penalty: &Cell<Duration>) ->
     } else if minor == 8 {
         socket.write_all(&0_u32.to_be_bytes()).await?;
     }
-    // ClientInit: whether others may stay. They may.
+    // Ignore the shared flag in ClientInit: other clients always stay connected.
     socket.read_u8().await.map(drop)
 }
 
 fn random(bytes: &mut [u8]) -> io::Result<()> {
     let got = rustix::rand::getrandom(&mut *bytes, rustix::rand::GetRandomFlags::empty())?;
-    if got == bytes.len() { Ok(()) } else { Err(io::Error::other("no randomness")) }
+    if got == bytes.len() { Ok(()) } else { Err(io::Error::other("getrandom returned too few bytes")) }
 }
 
-/// Runs the command whenever a client is connected and it does not run, and keeps the picture.
+/// Runs the terminal: starts the command on demand and publishes each new frame to the clients.
 async fn terminal(
     spec: Rc<Spec>,
     client: Client,
@@ -305,7 +303,7 @@ async fn terminal(
     };
     let idle = if spec.timeout_s == 0 { Duration::MAX } else { Duration::from_secs(spec.timeout_s.into()) };
     loop {
-        // A client connected, or pressed a key after the last command had ended.
+        // Wait for a client to connect or, if the previous command has exited, for a key press.
         match inputs.recv().await {
             None => return,
             Some(Input::Size(w, h)) => {
@@ -327,25 +325,25 @@ async fn terminal(
         let size = (&mut width, &mut height);
         let why = match client.exec(PROJECT, &spec.instance, &command).await {
             Ok(exec) => match talk(exec, &mut screen, &mut inputs, size, idle, (&publish, &resized)).await {
-                Over::Ended => "the command has ended".to_owned(),
+                Over::Ended => "the command exited".to_owned(),
                 Over::Idle => {
-                    // All clients are disconnected; a later one starts a new session.
+                    // Disconnect all clients. The next client starts a new session.
                     show.send_modify(|shown| shown.farewells += 1);
                     ended = false;
                     continue;
                 }
                 Over::Closed => return,
             },
-            Err(error) => format!("the command cannot be run: {error}"),
+            Err(error) => format!("cannot run the command: {error}"),
         };
-        // A client that reconnects by itself would restart it again and again, so a key is required.
+        // Require a key press, or a client that reconnects automatically would restart the command in a loop.
         ended = true;
-        screen.print(format!("\r\n[{why}; press a key]\r\n").as_bytes());
+        screen.print(format!("\r\n[{why}; press a key to restart it]\r\n").as_bytes());
         publish(&screen);
     }
 }
 
-/// How a command ended.
+/// The reason a terminal session finished.
 enum Over {
     Ended,
     Idle,
@@ -395,7 +393,7 @@ async fn talk(
                     }
                 }
             },
-            // When the control connection is dropped, the server ends the command.
+            // On idle timeout, returning drops the control connection, and the engine then stops the command.
             () = sleep(left.min(Duration::from_secs(1 << 20))) => {
                 if typed.elapsed() >= idle {
                     return Over::Idle;

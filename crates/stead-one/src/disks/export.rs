@@ -1,6 +1,6 @@
-//! Exports a qcow2 image as a raw file, by a qemu-storage-daemon with a FUSE export and a control socket.
+//! Exposes a qcow2 image as a raw file through a qemu-storage-daemon FUSE export.
 //!
-//! Owns the daemon from its start to its end. Does not own the paths of its files, which the plan chooses.
+//! This module starts, controls and stops the daemon. The plan chooses the paths of the daemon's files.
 
 use super::{DiskError, mounts, program, step::Cache};
 use rustix::process::{Pid, Signal, kill_process};
@@ -16,23 +16,22 @@ use stead_os::{
 };
 
 const DAEMON: &str = "qemu-storage-daemon";
-/// Name of the image among the daemon's block nodes.
+/// The name of the image's block node in the daemon.
 const NODE: &str = "disk";
-/// Time limit for a daemon to end before it is killed.
+/// How long to wait after SIGTERM before sending SIGKILL.
 const END_PATIENCE: Duration = Duration::from_secs(10);
-/// Pause between two looks while waiting.
 const GLANCE: Duration = Duration::from_millis(20);
-/// Time limit for connecting: the daemon listens before it daemonises.
+/// Timeout for connecting to the control socket. The daemon is already listening by the time it daemonises.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
-/// Time limit for growing an image, which only writes metadata.
+/// Timeout for growing an image. Only metadata is written, so it does not depend on the size.
 const GROW_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Whether this host supports it.
+/// Returns true if this host has qemu-storage-daemon and FUSE.
 pub(super) fn is_possible() -> bool {
     command::find(DAEMON).is_some() && Path::new("/dev/fuse").exists()
 }
 
-/// Grows the image that the daemon behind `control` exports.
+/// Grows the exported image through the daemon's QMP socket `control`.
 pub(super) async fn grow(control: &Path, size_bytes: u64) -> Result<(), DiskError> {
     let failed = |source: QmpError| DiskError::Daemon { control: control.to_owned(), source };
     let qmp = Qmp::connect(control, CONNECT_PATIENCE).await.map_err(failed)?;
@@ -41,7 +40,7 @@ pub(super) async fn grow(control: &Path, size_bytes: u64) -> Result<(), DiskErro
     Ok(())
 }
 
-/// QEMU's options for OpenNebula's CACHE.
+/// Translates OpenNebula's CACHE attribute into QEMU cache options.
 fn cache_options(cache: Option<&Cache>) -> serde_json::Value {
     let cache = cache.map_or("", |c| c.0.as_str());
     serde_json::json!({
@@ -59,7 +58,7 @@ pub(super) fn begin(
     cache: Option<&Cache>,
     readonly: bool,
 ) -> Result<(), DiskError> {
-    fs::write(at, "").at("make", at)?;
+    fs::write(at, "").at("create", at)?;
     let file = serde_json::json!({
         "driver": "file", "node-name": "file", "filename": image, "read-only": readonly,
         "auto-read-only": false, "cache": cache_options(cache), "discard": "unmap",
@@ -74,7 +73,7 @@ pub(super) fn begin(
     });
     let control = control.display().to_string();
     if control.contains(',') {
-        return Err(DiskError::Unexpected(format!("{control} cannot be a control socket: it has a comma")));
+        return Err(DiskError::Unexpected(format!("invalid control socket path {control}: QEMU does not accept a comma in it")));
     }
     let pidfile = pidfile.display().to_string();
     let arguments = [
@@ -96,10 +95,10 @@ pub(super) fn begin(
     Ok(())
 }
 
-/// Ends the daemon, if it is this one, and removes its files.
+/// Stops the daemon that exports `at`, if it is still running, and removes its files.
 pub(super) fn end(pidfile: &Path, at: &Path) -> Result<(), DiskError> {
     let pid = fs::read_to_string(pidfile).ok().and_then(|t| t.trim().parse::<i32>().ok());
-    // The number may belong to another process by now: its arguments identify it.
+    // The PID may have been reused, so check the process's command line.
     let ours = |pid: i32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         String::from_utf8_lossy(&line).contains(&*at.to_string_lossy())
@@ -128,7 +127,7 @@ pub(super) fn end(pidfile: &Path, at: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// The control socket beside a daemon's process id.
+/// Returns the path of the control socket that belongs to a PID file.
 pub(super) fn control(pidfile: &Path) -> PathBuf {
     pidfile.with_extension("control")
 }

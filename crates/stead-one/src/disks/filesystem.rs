@@ -1,31 +1,31 @@
-//! Runs the filesystems' own programs: makes a filesystem, gives it a new identity, grows it to its device.
+//! Runs filesystem tools to format a device, assign a new UUID, and grow a filesystem to fill its device.
 
 use super::{DiskError, mounts, program};
 use rustix::thread::{CapabilitySet, capabilities};
 use std::path::Path;
 
-/// Makes a filesystem on a blank device.
+/// Creates a filesystem on a blank device.
 pub(super) fn make(filesystem: &str, device: &Path) -> Result<(), DiskError> {
     let quiet = if filesystem == "ext4" || filesystem == "ext3" { "-Fq" } else { "-q" };
     program(&format!("mkfs.{filesystem}")).arg(quiet).arg(device).run()?;
     Ok(())
 }
 
-/// Gives an unmounted filesystem a new identity: two clones of an image must not have the same identity on a host. With
-/// `grow`, a filesystem that can grow offline fills its device. Returns a note when it keeps its identity.
+/// Assigns a new UUID to an unmounted filesystem, so that two clones of an image can be mounted on one host. With
+/// `grow`, also grows filesystems that support offline resizing. Returns a warning if the UUID could not be changed.
 pub(super) fn prepare(filesystem: &str, device: &Path, grow: bool) -> Result<Option<String>, DiskError> {
     match filesystem {
         "xfs" => {
-            // With a dirty log XFS keeps its UUID; it is mounted with nouuid.
+            // xfs_admin fails if the log is dirty. That is harmless, because XFS is mounted with nouuid.
             if let Err(error) = program("xfs_admin").args(["-U", "generate"]).arg(device).run() {
-                return Ok(Some(format!("keeps its UUID: {}", stead_os::chain(&error))));
+                return Ok(Some(format!("keeps its old UUID: {}", stead_os::chain(&error))));
             }
         }
         "btrfs" => {
             program("btrfstune").args(["-f", "-m"]).arg(device).run()?;
         }
         _ => {
-            // 1: errors were corrected.
+            // e2fsck exits with 1 if it corrected errors.
             program("e2fsck").args(["-f", "-p"]).arg(device).accept(1).run()?;
             program("tune2fs").args(["-U", "random"]).arg(device).run()?;
             if grow {
@@ -36,15 +36,17 @@ pub(super) fn prepare(filesystem: &str, device: &Path, grow: bool) -> Result<Opt
     Ok(None)
 }
 
-/// What keeps a mounted filesystem from growing, if anything: the kernel lets only some grow ext4 in use (`ext4_resize_begin`).
+/// Returns the reason a mounted filesystem cannot be grown, if any. The kernel requires CAP_SYS_RESOURCE for online
+/// ext4 resizing (`ext4_resize_begin`).
 pub(super) fn why_not_grow(filesystem: &str) -> Option<&'static str> {
     let may = || capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_RESOURCE));
     (filesystem.starts_with("ext") && !may()).then_some(
-        "ext4 in use needs CAP_SYS_RESOURCE to grow, which this host does not give: power the VM off first",
+        "growing a mounted ext4 filesystem requires CAP_SYS_RESOURCE, which the driver lacks on this host: \
+         power off the VM first",
     )
 }
 
-/// Grows a mounted filesystem to its device.
+/// Grows a mounted filesystem to fill its device.
 pub(super) fn grow(filesystem: &str, at: &Path) -> Result<(), DiskError> {
     match filesystem {
         "xfs" => program("xfs_growfs").arg("-d").arg(at).run()?,

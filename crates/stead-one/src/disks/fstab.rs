@@ -1,37 +1,33 @@
-//! `/etc/fstab` of an image with partitions: which partition is mounted where.
+//! Parses the `/etc/fstab` of a partitioned image to find each partition's mount point.
 
 use std::path::PathBuf;
 use stead_os::mountinfo;
 
-/// Longest fstab that is read.
+/// At most this many bytes of an fstab are read.
 pub const MAX_BYTES: usize = 64 << 10;
-/// Most entries: more than any disk has partitions.
+/// Maximum number of entries. This exceeds the partition count of any real disk.
 const MAX_ENTRIES: usize = 128;
 
-/// How an entry names its device.
+/// The `LABEL=`, `UUID=` or `PARTUUID=` tag that identifies an entry's device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Tag {
-    /// `LABEL=`.
     Label(String),
-    /// `UUID=`.
     Uuid(String),
-    /// `PARTUUID=`.
     PartUuid(String),
 }
 
-/// An entry for a filesystem of the disk.
+/// An fstab entry that refers to a partition of the disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Its device.
     pub tag: Tag,
-    /// Its mount point, below root, without `..`.
+    /// The mount point. It is absolute, is not `/`, and contains no `..`.
     pub at: PathBuf,
 }
 
-/// The entries that name a device by tag, except swap and root, in an order in which they can be mounted.
+/// Returns the entries that identify their device by tag, in mount order. Swap and the root filesystem are skipped.
 pub fn parse(text: &str) -> Vec<Entry> {
     let mut entries: Vec<Entry> = text.lines().filter_map(entry).take(MAX_ENTRIES).collect();
-    // Parents come first; otherwise in the order of the file.
+    // Sort parent directories first. The sort is stable, so file order is otherwise preserved.
     entries.sort_by_key(|e| e.at.components().count());
     entries
 }
@@ -50,7 +46,7 @@ fn entry(line: &str) -> Option<Entry> {
         "PARTUUID" => Tag::PartUuid(value),
         _ => return None,
     };
-    // fstab uses the escapes of the kernel's tables.
+    // fstab uses the same octal escapes as /proc/self/mountinfo.
     let at = String::from_utf8(mountinfo::unescape(at.as_bytes())).ok()?;
     let at = crate::ids::path("", &at).ok()?;
     at.parent()?;

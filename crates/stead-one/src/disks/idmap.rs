@@ -1,21 +1,19 @@
-//! The last map of user ids of an instance's root filesystem, kept beside its disks: the files there have shifted
-//! owners, which a recreated instance would shift a second time.
+//! Stores the last ID map of an instance's root filesystem in the VM's directory.
 //!
-//! File name and format are those of OpenNebula's own driver, so its VMs can be taken over unchanged.
+//! The engine has already shifted the file owners on that filesystem. Without the saved map, a recreated instance would
+//! shift them a second time. The file name and format match OpenNebula's own LXD driver, so its VMs can be adopted
+//! unchanged.
 
 use super::DiskError;
 use std::{fs, io::Read, path::Path};
 use stead_os::{PathContext, PathError};
 
-/// The file in the VM's directory.
+/// The file name, relative to the VM's directory.
 const FILE: &str = "idmaps.lxd";
-/// Largest file read: a map has a few hundred bytes.
+/// Read limit. A real ID map is a few hundred bytes.
 const MAX_BYTES: u64 = 64 << 10;
 
-/// The map kept in a VM's directory.
-///
-/// # Errors
-/// It exists but cannot be read.
+/// Loads the ID map from a VM's directory. Returns `None` if the file is missing or invalid.
 pub fn load(vm_directory: &Path) -> Result<Option<String>, DiskError> {
     let path = vm_directory.join(FILE);
     let mut text = String::new();
@@ -29,17 +27,14 @@ pub fn load(vm_directory: &Path) -> Result<Option<String>, DiskError> {
     Ok(parse(&text))
 }
 
-/// Parses the file; `None` unless the map is the engines' JSON.
+/// Extracts the ID map from the file. Returns `None` unless it is a JSON array, as the engines require.
 fn parse(text: &str) -> Option<String> {
     let yaml: serde_json::Map<String, serde_json::Value> = serde_saphyr::from_str(text).ok()?;
     let map = yaml.get(":last_state_idmap")?.as_str()?.to_owned();
     serde_json::from_str::<Vec<serde_json::Value>>(&map).is_ok().then_some(map)
 }
 
-/// Saves a map.
-///
-/// # Errors
-/// It cannot be written.
+/// Atomically writes the ID map to a VM's directory.
 pub fn save(vm_directory: &Path, map: &str) -> Result<(), DiskError> {
     let path = vm_directory.join(FILE);
     let beside = vm_directory.join(".idmaps.lxd.new");

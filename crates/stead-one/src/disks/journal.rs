@@ -1,7 +1,7 @@
-//! The undo journal of a VM's disks: one JSON line for each step, written before the step is executed.
+//! The undo journal for a VM's disks. One JSON line is appended before each step runs.
 //!
-//! It is in `/run` and lives as long as the mounts. A line truncated by a crash is the last one, and its step was not
-//! begun.
+//! The journal is stored in `/run`, so a reboot clears it along with the mounts. A crash can truncate only the last
+//! line, and the step for that line has not started.
 
 use super::{DiskError, step::Undo};
 use crate::ids::DiskId;
@@ -15,12 +15,9 @@ use std::{
 use stead_model::format::{self, Format, FormatError, Stored};
 use stead_os::{PathContext, PathError};
 
-/// An entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The disk.
     pub disk: DiskId,
-    /// The undo of the step.
     #[serde(flatten)]
     pub undo: Undo,
 }
@@ -37,14 +34,15 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens the journal in `directory`, which is created if it is missing. An incomplete last line is dropped.
+    /// Opens the journal in `directory`, creating the directory if needed. A truncated last line is discarded.
     ///
     /// # Errors
-    /// The directory cannot be created or the file cannot be read, is invalid, or is from a newer release.
+    /// Fails on I/O errors, and if the journal is corrupt or was written by a newer release.
     pub fn open(directory: &Path) -> Result<Self, DiskError> {
-        fs::create_dir_all(directory).at("make", directory)?;
-        // The VM's disks are mounted below: their files, and programs that act as their owner, are for the VM alone.
-        fs::set_permissions(directory, fs::Permissions::from_mode(0o700)).at("protect", directory)?;
+        fs::create_dir_all(directory).at("create", directory)?;
+        // The VM's disks are mounted under this directory. Keep other host users away from their files and setuid
+        // binaries.
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o700)).at("set permissions on", directory)?;
         let path = directory.join("journal");
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
@@ -58,14 +56,11 @@ impl Journal {
         }
         Ok(journal)
     }
-    /// All entries, oldest first.
+    /// Returns all entries, oldest first.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
     }
-    /// Writes an entry; only then may its step be executed.
-    ///
-    /// # Errors
-    /// It cannot be written.
+    /// Appends an entry. The caller must not run the step until this has succeeded.
     pub fn add(&mut self, disk: DiskId, undo: Undo) -> Result<(), DiskError> {
         let entry = Entry { disk, undo };
         let mut line =
@@ -76,10 +71,7 @@ impl Journal {
         self.entries.push(entry);
         Ok(())
     }
-    /// Removes entries that are undone. The file is deleted with the last one.
-    ///
-    /// # Errors
-    /// It cannot be written.
+    /// Keeps only the entries for which `keep` returns true. Deletes the file if none remain.
     pub fn retain(&mut self, keep: impl Fn(&Entry) -> bool) -> Result<(), DiskError> {
         self.entries.retain(|e| keep(e));
         self.rewrite()
@@ -121,7 +113,7 @@ mod tests {
         let mut journal = Journal::open(dir.path()).unwrap();
         journal.add(DiskId(0), Undo::Unmount { at: "/a".into() }).unwrap();
         journal.add(DiskId(1), Undo::UnmapRbd { image: "one/x".into() }).unwrap();
-        // Killed in the middle of a line.
+        // Simulate a crash in the middle of writing a line.
         let path = dir.path().join("journal");
         let mut text = fs::read_to_string(&path).unwrap();
         insta::assert_snapshot!(text, @r#"

@@ -1,6 +1,6 @@
-//! Executes and undoes steps, and writes the journal.
+//! Runs and undoes the steps that mount a disk, and records them in the journal.
 //!
-//! Makes no choices: [`super::plan`] does.
+//! The steps themselves are chosen by [`super::plan`].
 
 use super::{
     DiskError, export, filesystem, fstab,
@@ -29,41 +29,37 @@ use stead_os::{
     loops::{self, Options},
 };
 
-/// A loop device whose mount has ended is gone within this.
+/// How long to wait for the kernel to release a loop device after an unmount.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(5);
-/// Pause between two looks while waiting.
 const GLANCE: Duration = Duration::from_millis(50);
 
 /// A mounted disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mapped {
-    /// Where.
+    /// The mount point.
     pub at: PathBuf,
-    /// Its filesystem.
+    /// The filesystem type.
     pub filesystem: String,
-    /// The filesystems of other partitions, which are mounted into it according to its fstab.
+    /// The filesystem types of the other partitions, which are mounted under `at` according to the disk's fstab.
     pub inside: Vec<String>,
 }
 
-/// Called with each step before it is executed.
+/// A callback that receives each step before it runs.
 pub type Observer<'a> = Box<dyn FnMut(DiskId, &Step) + 'a>;
 
-/// Maps and unmaps the disks of one VM. Its owner holds the VM's lock.
+/// Maps and unmaps the disks of one VM. The caller must hold the VM's lock.
 pub struct Mapper<'a> {
     place: &'a Place,
     name: InstanceName,
     filesystem: &'a str,
     journal: Journal,
     observer: Observer<'a>,
-    /// Notes about the mapping, for the log.
+    /// Warnings for the VM's log.
     pub notes: Vec<String>,
 }
 
 impl<'a> Mapper<'a> {
-    /// Opens the VM's journal. `filesystem` is the default for volatile disks.
-    ///
-    /// # Errors
-    /// The journal cannot be read.
+    /// Opens the VM's journal. `filesystem` is the default filesystem type for volatile disks.
     pub fn open(place: &'a Place, name: &InstanceName, filesystem: &'a str) -> Result<Self, DiskError> {
         Ok(Self {
             place,
@@ -74,23 +70,23 @@ impl<'a> Mapper<'a> {
             notes: Vec::new(),
         })
     }
-    /// Sets an observer of each step.
+    /// Registers a callback that receives each step before it runs.
     #[must_use]
     pub fn observed(mut self, observer: impl FnMut(DiskId, &Step) + 'a) -> Self {
         self.observer = Box::new(observer);
         self
     }
-    /// Whether anything is mapped.
+    /// Returns true if no disk is mapped.
     pub fn is_empty(&self) -> bool {
         self.journal.entries().is_empty()
     }
 
-    /// Mounts a disk at `at`. If that fails, everything done for it is undone.
+    /// Mounts a disk at `at`. On failure, rolls back all steps for that disk.
     ///
     /// # Errors
-    /// [`DiskError`] of the failure; a failure to undo becomes a note.
+    /// Returns the original error. A failed rollback is added to the warnings.
     pub fn map(&mut self, vm: &Vm, disk: &Disk, at: &Path) -> Result<Mapped, DiskError> {
-        // Remains of this disk after a crash would be in the way.
+        // Clean up anything that a crashed run left behind for this disk.
         self.unmap(disk.id)?;
         self.try_map(vm, disk, at).inspect_err(|_| {
             if let Err(error) = self.unmap(disk.id) {
@@ -125,11 +121,11 @@ impl<'a> Mapper<'a> {
         if let Some(step) = plan::expose(self.place, &self.name, disk, &bytes, format, &offer)? {
             let exposed = self.perform(disk.id, &step, None)?;
             bytes = exposed.map(|device| device.path().to_owned()).ok_or_else(|| {
-                DiskError::Unexpected(format!("disk {} did not appear as a device", disk.id))
+                DiskError::Unexpected(format!("disk {} was mapped but no device appeared", disk.id))
             })?;
         }
         drop(lock);
-        let kind = fs::metadata(&bytes).at("look at", &bytes)?.file_type();
+        let kind = fs::metadata(&bytes).at("stat", &bytes)?.file_type();
         let layout = probe::layout(&bytes)?;
         match plan::mount(disk, &bytes, kind.is_block_device(), &layout, self.filesystem, at)? {
             Way::One(steps) => {
@@ -141,7 +137,8 @@ impl<'a> Mapper<'a> {
         }
     }
 
-    /// The host's devices for a program; the lock is held until the device is taken.
+    /// Finds out how this host can expose an image, and reserves an nbd device for `program` if one is free. Hold the
+    /// returned lock until the device is connected.
     fn offer(&self, program: nbd::Program) -> Result<(Offer, Option<fs::File>), DiskError> {
         let export = export::is_possible();
         if program == nbd::Program::Qemu && command::find("qemu-nbd").is_none() {
@@ -151,7 +148,7 @@ impl<'a> Mapper<'a> {
         Ok((Offer { nbd, export }, lock))
     }
 
-    /// Mounts the first partition that has /etc/fstab, and the others into it according to that file.
+    /// Mounts the first partition that contains /etc/fstab as the root, then mounts the partitions listed in that file.
     fn map_partitions(
         &mut self,
         disk: &Disk,
@@ -161,7 +158,7 @@ impl<'a> Mapper<'a> {
     ) -> Result<Mapped, DiskError> {
         for root in partitions.iter().filter(|p| p.filesystem.as_ref().is_some_and(plan::is_mountable)) {
             let before = self.journal.entries().len();
-            // Read-only while searching: nothing is written to partitions other than root.
+            // Mount read-only while searching, so that other partitions are never modified.
             let look = plan::partition(bytes, root, at, true);
             let found = self
                 .perform_all(disk.id, &look, None)
@@ -181,7 +178,7 @@ impl<'a> Mapper<'a> {
                 let inside = mounts::directory_inside(at, &entry.at);
                 let (Some(partition), Some(inside)) = (plan::named(partitions, &entry), inside) else {
                     self.notes.push(format!(
-                        "disk {}: nothing to mount at {}, which its fstab lists",
+                        "disk {}: skipping fstab entry {}: its partition or mount point was not found",
                         disk.id,
                         entry.at.display()
                     ));
@@ -190,7 +187,8 @@ impl<'a> Mapper<'a> {
                 let mut steps = plan::partition(bytes, partition, &inside, disk.readonly);
                 let mut device = None;
                 if let Some((_, first)) = mounted.iter().find(|(p, _)| *p == partition) {
-                    // Named twice: by the same device it is the same filesystem, by another one a second on the same bytes.
+                    // The partition is listed twice. Reuse its loop device, because a second device would mount a
+                    // second filesystem on the same blocks.
                     steps.retain(|step| matches!(step, Step::Mount { .. }));
                     device = mounts::uppermost(first)?.map(|mount| mount.source);
                 }
@@ -207,14 +205,11 @@ impl<'a> Mapper<'a> {
     /// Undoes all steps of a disk.
     ///
     /// # Errors
-    /// [`DiskError::Undo`] with every error; steps that could not be undone stay in the journal.
+    /// Returns [`DiskError::Undo`] with all failures. Steps that could not be undone stay in the journal.
     pub fn unmap(&mut self, disk: DiskId) -> Result<(), DiskError> {
         self.undo_where(|_, entry| entry.disk == disk)
     }
-    /// Undoes everything.
-    ///
-    /// # Errors
-    /// As [`Self::unmap`].
+    /// Undoes the steps of all disks. Errors are handled as in [`Self::unmap`].
     pub fn unmap_all(&mut self) -> Result<(), DiskError> {
         self.undo_where(|_, _| true)
     }
@@ -228,7 +223,7 @@ impl<'a> Mapper<'a> {
     ) -> Result<(), DiskError> {
         let mut errors = Vec::new();
         let mut undone = Vec::new();
-        // What a step that cannot be undone was built on stays: a mounted filesystem must not lose its device.
+        // After a failed undo, skip the disk's earlier steps: a filesystem that is still mounted must keep its device.
         let mut stuck = BTreeSet::new();
         for (index, entry) in self.journal.entries().iter().enumerate() {
             if let (true, Undo::Unmount { at }) = (chosen(index, entry), &entry.undo)
@@ -254,7 +249,7 @@ impl<'a> Mapper<'a> {
         if errors.is_empty() { Ok(()) } else { Err(DiskError::Undo(errors)) }
     }
 
-    /// The journal's undos of a disk.
+    /// Returns the undo actions that the journal holds for a disk.
     pub(super) fn undos(&self, disk: DiskId) -> impl Iterator<Item = &Undo> {
         self.journal.entries().iter().filter(move |e| e.disk == disk).map(|e| &e.undo)
     }
@@ -274,7 +269,7 @@ impl<'a> Mapper<'a> {
         Ok(())
     }
 
-    /// Executes a step on `device`, the result of an earlier step; returns the device that this step makes.
+    /// Runs one step on `device`, which an earlier step produced. Returns the new device if this step creates one.
     fn perform(
         &mut self,
         disk: DiskId,
@@ -284,7 +279,7 @@ impl<'a> Mapper<'a> {
         (self.observer)(disk, step);
         let need = || {
             let device = device.map(Device::path);
-            device.ok_or_else(|| DiskError::Unexpected(format!("disk {disk} has no device to work on")))
+            device.ok_or_else(|| DiskError::Unexpected(format!("disk {disk} is not attached to a device")))
         };
         match step {
             Step::Export { image, at, pidfile, control, cache, readonly } => {
@@ -322,12 +317,12 @@ impl<'a> Mapper<'a> {
                 let path = need()?;
                 if !at.exists() {
                     self.journal.add(disk, Undo::RemoveDirectory { path: at.clone() })?;
-                    fs::create_dir_all(at).at("make", at)?;
+                    fs::create_dir_all(at).at("create", at)?;
                 }
                 self.journal.add(disk, Undo::Unmount { at: at.clone() })?;
                 mounts::attach(path, filesystem, at, *readonly)?;
                 if let Some(Device::Loop(device)) = device {
-                    // From now on the kernel detaches it with its mount.
+                    // From here on, the kernel detaches the loop device automatically on unmount.
                     device.release()?;
                 }
                 Ok(None)
@@ -348,11 +343,10 @@ fn kind_of(steps: &[Step]) -> String {
     mounted.unwrap_or_default()
 }
 
-/// What a step works on.
+/// The device or file that a step operates on.
 enum Device {
-    /// A device or a file by its path.
     Path(PathBuf),
-    /// Held open until it is mounted: nobody else can detach it meanwhile and take its number for another file.
+    /// Kept open until it is mounted, so that no other process can detach it and reuse its number for another file.
     Loop(LoopDevice),
 }
 
@@ -365,18 +359,18 @@ impl Device {
     }
 }
 
-/// Attaches a window to a free loop device.
+/// Attaches a file or byte range to a free loop device.
 fn attach(window: &Window, read_only: bool) -> Result<LoopDevice, DiskError> {
     let (offset_bytes, limit_bytes) = window.part.unwrap_or_default();
     if !read_only {
         require_unused(&window.bytes, offset_bytes)?;
     }
-    // Without autoclear yet: a filesystem may be made on it before it is mounted.
+    // Autoclear is enabled later, because the device may need to be formatted before it is mounted.
     let options = Options { read_only, offset_bytes, limit_bytes, ..Options::default() };
     Ok(LoopDevice::attach(&window.bytes, &options)?)
 }
 
-/// Refuses a file that another loop device can write to, once that had time to end.
+/// Fails if the file is still attached to a writable loop device after [`RELEASE_TIMEOUT`].
 fn require_unused(bytes: &Path, offset_bytes: u64) -> Result<(), DiskError> {
     let deadline = Instant::now() + RELEASE_PATIENCE;
     loop {
@@ -392,20 +386,20 @@ fn require_unused(bytes: &Path, offset_bytes: u64) -> Result<(), DiskError> {
     }
 }
 
-/// Detaches the loop devices of a file at an offset. If the file is gone, they cannot be found: then they end with
-/// their mounts.
+/// Detaches the loop devices that map a file at an offset. If the file was deleted they cannot be found, and the kernel
+/// detaches them on unmount.
 fn detach(bytes: &Path, offset_bytes: u64) -> Result<(), DiskError> {
     if !bytes.exists() {
         return Ok(());
     }
     for attached in loops::find(bytes)?.iter().filter(|a| a.offset_bytes == offset_bytes) {
-        // A device that is already gone is fine.
+        // Ignore errors: the device may already be detached.
         let _ = attached.release();
     }
     Ok(())
 }
 
-/// Undo is idempotent: the journal is written before a step is done, so the step may never have run.
+/// Undoes one step. This must be idempotent: the journal entry is written first, so the step may never have run.
 fn undo(undo: &Undo) -> Result<(), DiskError> {
     match undo {
         Undo::EndExport { pidfile, at } => export::end(pidfile, at),
@@ -414,7 +408,7 @@ fn undo(undo: &Undo) -> Result<(), DiskError> {
         Undo::DetachLoop { bytes, offset_bytes } => detach(bytes, *offset_bytes),
         Undo::Unmount { at } => mounts::detach(at),
         Undo::RemoveDirectory { path } => match fs::remove_dir(path) {
-            // Not empty: it is used for something else.
+            // ENOTEMPTY means that something else uses the directory, so leave it.
             Err(e) if !matches!(e.raw_os_error(), Some(2 | 39)) => {
                 Err(PathError::new("remove", path)(e).into())
             }

@@ -1,10 +1,12 @@
-//! The disks of a VM on its host: from a file, block device or Ceph image in a datastore to a mounted filesystem.
+//! Mounts a VM's disks on its host, starting from a file, block device or Ceph image in a datastore.
 //!
-//! A disk is mapped in steps ([`step::Step`]), each planned from what was observed before it ([`plan`]), each with an
-//! undo that is written to the VM's journal ([`journal`]) before the step runs. After a failure or a kill at any moment
-//! the journal undoes everything; the next deploy begins with that. Also owns which paths may be touched ([`place`]).
-//! Does not own the instance's devices ([`crate::instance`]), or creating and moving the files, which OpenNebula's
-//! transfer drivers do.
+//! A disk is mapped in steps ([`step::Step`]) that [`plan`] chooses from the disk's contents. Each step's undo action
+//! is written to the VM's [`journal`] before the step runs. After a failure or a kill at any point, the journal is
+//! enough to undo everything, and the next deploy starts by doing so. [`paths`] restricts which files a disk may refer
+//! to.
+//!
+//! The instance's devices are defined in [`crate::instance`]. OpenNebula's transfer drivers create and move the disk
+//! files.
 
 mod export;
 mod filesystem;
@@ -31,29 +33,28 @@ use std::{
 };
 use stead_os::{CommandError, PathError, Program};
 
-/// Time limit of programs on disks: checking or growing a filesystem takes as long as the disk is large, and OpenNebula
-/// ends a script that takes too long.
+/// Timeout for disk tools. It is generous because checking or growing a filesystem takes longer on large disks, and
+/// OpenNebula applies its own timeout to scripts.
 const PROGRAM_PATIENCE: Duration = Duration::from_secs(2 * 3600);
 
-/// How long a process that was just ended may take to close its files.
+/// How long to wait for a process that was just stopped to close its files.
 const IDLE_PATIENCE: Duration = Duration::from_secs(3);
 
-/// A program that works on disks.
+/// Prepares a command for a disk tool, with [`TOOL_TIMEOUT`] applied.
 pub(crate) fn program(name: &str) -> Program {
     Program::new(name).timeout(PROGRAM_PATIENCE)
 }
 
-/// Whether something is mounted exactly there. If that is unknown the answer is yes, because deleting a mounted
-/// filesystem would be worse.
+/// Returns true if `at` is a mount point. Also returns true if the mount table is unreadable, so that callers never
+/// delete the contents of a mounted filesystem.
 pub fn is_mounted(at: &std::path::Path) -> bool {
     mounts::is_mountpoint(at).unwrap_or(true)
 }
 
-/// Refuses a disk that a process has something open on. The engine would take it out of the running instance all the same, and
-/// that process would go on writing to it, while OpenNebula copies it or gives it to another VM.
+/// Fails with [`DiskError::Busy`] if any process has files open on the disk.
 ///
-/// # Errors
-/// [`DiskError::Busy`].
+/// The engine would detach a busy disk anyway, and the process would keep writing to it while OpenNebula copies the
+/// disk or assigns it to another VM.
 pub fn require_idle(at: &std::path::Path) -> Result<(), DiskError> {
     let deadline = Instant::now() + IDLE_PATIENCE;
     loop {
@@ -68,93 +69,75 @@ pub fn require_idle(at: &std::path::Path) -> Result<(), DiskError> {
     }
 }
 
-/// Prepares a mounted root filesystem for a start by LXD 5.0, which unmounts an instance's root once when it starts:
-/// mounts it a second time. Undoing the mount undoes both.
-///
-/// # Errors
-/// It cannot be mounted twice.
+/// Bind-mounts a root filesystem onto itself, because LXD 5.0 unmounts an instance's root once during start. Undoing
+/// the original mount removes both mounts.
 pub fn brace(at: &std::path::Path) -> Result<(), DiskError> {
     mounts::brace(at)
 }
 
 fn used_by(users: &[String]) -> String {
-    if users.is_empty() { String::new() } else { format!(", which is used by {}", users.join(", ")) }
+    if users.is_empty() { String::new() } else { format!(" (in use by {})", users.join(", ")) }
 }
 
-/// A disk cannot be mapped or unmapped.
+/// An error from mapping, resizing or unmapping a disk.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
-    /// A program failed.
     #[error(transparent)]
     Tool(#[from] CommandError),
-    /// The disk's file is not in an allowed place.
+    /// The disk's file is missing or outside the allowed directories.
     #[error(transparent)]
     Place(#[from] place::PlaceError),
-    /// Its content cannot be mounted.
     #[error(transparent)]
     Plan(#[from] plan::PlanError),
-    /// A qcow2 image's header is unusable.
     #[error(transparent)]
     Qcow2(#[from] qcow2::Qcow2Error),
-    /// An operation failed on one of the driver's own files, a directory or a loop device.
+    /// An I/O error on a state file, directory or loop device.
     #[error(transparent)]
     File(#[from] PathError),
-    /// The daemon that exports an image refuses to change it.
-    #[error("cannot grow the image that the daemon at {} exports", .control.display())]
+    /// A QMP request to qemu-storage-daemon failed.
+    #[error("cannot grow the image through the qemu-storage-daemon socket {}", .control.display())]
     Daemon {
-        /// The daemon's control socket.
         control: PathBuf,
-        /// Why.
         #[source]
         source: stead_os::qmp::QmpError,
     },
-    /// mount(2) refused.
     #[error("cannot mount {} ({filesystem}) on {}", .device.display(), .at.display())]
     Mount {
-        /// What.
         device: PathBuf,
-        /// Its filesystem.
         filesystem: String,
-        /// Where.
         at: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A disk cannot be taken out of a running instance.
-    #[error("the disk at {} has open files, of {}: end that first", .at.display(), .users.join(", "))]
+    /// The disk cannot be detached from a running instance because it has open files.
+    #[error("the disk at {} is busy: stop the processes that have files open on it ({}) and try again", .at.display(), .users.join(", "))]
     Busy {
-        /// Where it is mounted.
         at: PathBuf,
-        /// Processes that use it.
+        /// The processes that have files open, as `name (pid)`.
         users: Vec<String>,
     },
-    /// umount(2) refused.
     #[error("cannot unmount {}{}", .at.display(), used_by(.users))]
     Unmount {
-        /// What.
         at: PathBuf,
-        /// Processes that use it.
+        /// The processes that have files open, as `name (pid)`.
         users: Vec<String>,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// The disk's file is attached already, and may be written to. Two mounted filesystems on it would destroy each other.
+    /// The disk's file is already attached to a writable loop device. Mounting it twice would corrupt the filesystem.
     #[error(
-        "{} is still in use through {device}, which is mounted on this host for something else: \
-         `grep -l {device} /proc/[0-9]*/mountinfo` lists the processes that see it", .file.display(), device = .device.display()
+        "{} is still in use by {device}, which is mounted elsewhere on this host: run `grep -l {device} \
+         /proc/[0-9]*/mountinfo` to find the processes that have it mounted", .file.display(), device = .device.display()
     )]
     InUse {
-        /// The file.
         file: PathBuf,
-        /// The loop device that has it.
+        /// The loop device that the file is attached to.
         device: PathBuf,
     },
-    /// A program succeeded without its expected effect.
+    /// The host is not in the state that a step requires or should have produced.
     #[error("{0}")]
     Unexpected(String),
-    /// Several undo steps failed: every error, with its causes.
-    #[error("cannot undo everything: {}", .0.join("; "))]
+    /// One or more undo actions failed. Holds the full message of each error.
+    #[error("disk cleanup is incomplete: {}", .0.join("; "))]
     Undo(Vec<String>),
 }

@@ -1,4 +1,4 @@
-//! Mounting and unmounting.
+//! Mounts and unmounts filesystems, and opens paths inside an untrusted image without following symlinks out of it.
 
 use super::DiskError;
 use rustix::{
@@ -19,21 +19,22 @@ use stead_os::{
     mountinfo::{self, Mount},
 };
 
-/// How long a stopped instance may keep its mounts busy.
+/// How long to retry a busy unmount. A stopped instance can take a moment to release its mounts.
 const BUSY_PATIENCE: Duration = Duration::from_secs(10);
-/// As many processes are named that keep a mount busy.
+/// Maximum number of processes to list in a "busy" error.
 const MAX_USERS: usize = 5;
 
-/// Mounts a filesystem. Its content is not trusted, so device nodes on it are disabled.
+/// Mounts a filesystem with `nodev`, because its contents are untrusted.
 pub(super) fn attach(device: &Path, filesystem: &str, at: &Path, readonly: bool) -> Result<(), DiskError> {
     let mut flags = MountFlags::NODEV;
     if readonly {
         flags |= MountFlags::RDONLY;
     }
     let data = match filesystem {
-        // Clones of an image have the same UUID, which is refused otherwise.
+        // Clones of an image share a UUID, and XFS rejects duplicates unless nouuid is set.
         "xfs" => Some(c"nouuid"),
-        // Who owns the files of a context CD does not exist in an instance, whose root could not read all of them.
+        // The owner of the files on a context CD is not mapped in the instance. Make them world-readable so that the
+        // instance's root can read them.
         "iso9660" => Some(c"overriderockperm,mode=0555,dmode=0555"),
         _ => None,
     };
@@ -45,7 +46,7 @@ pub(super) fn attach(device: &Path, filesystem: &str, at: &Path, readonly: bool)
     })
 }
 
-/// Mounts the filesystem on `at` there a second time, unless it already is.
+/// Bind-mounts `at` onto itself, unless that has already been done.
 pub(super) fn brace(at: &Path) -> Result<(), DiskError> {
     if mountinfo::read()?.iter().filter(|m| m.at == at).count() != 1 {
         return Ok(());
@@ -58,7 +59,7 @@ pub(super) fn brace(at: &Path) -> Result<(), DiskError> {
     })
 }
 
-/// Removes the mount of [`brace`], which may hide other mounts.
+/// Removes the bind mount created by [`add_guard_mount`], which may be hiding submounts.
 pub(super) fn unbrace(at: &Path) -> Result<(), DiskError> {
     while mountinfo::read()?.iter().filter(|m| m.at == at).count() > 1 {
         unmount(at, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH).map_err(|e| DiskError::Unmount {
@@ -70,15 +71,18 @@ pub(super) fn unbrace(at: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Unmounts everything that is mounted on `at`, in every layer; no mount is not an error. A mount that stays busy is one:
-/// detached lazily, its filesystem would go on writing to a disk that the next deploy mounts, or OpenNebula copies.
+/// Unmounts every filesystem stacked on `at`. Succeeds if nothing is mounted there.
+///
+/// Fails if a mount stays busy. A lazy unmount would be unsafe, because the filesystem could keep writing to a disk
+/// that the next deploy mounts or that OpenNebula copies.
 pub(super) fn detach(at: &Path) -> Result<(), DiskError> {
     let deadline = Instant::now() + BUSY_PATIENCE;
-    // A mount namespace that has a copy of the mount keeps the filesystem; what the VM wrote is on the disk all the same.
+    // Flush explicitly: another mount namespace may hold a copy of the mount, in which case unmounting does not write
+    // the VM's data to disk.
     if is_mountpoint(at)?
         && let Ok(file) = File::open(at)
     {
-        rustix::fs::syncfs(&file).at("write back", at)?;
+        rustix::fs::syncfs(&file).at("sync", at)?;
     }
     while is_mountpoint(at)? {
         match unmount(at, UnmountFlags::NOFOLLOW) {
@@ -94,7 +98,8 @@ pub(super) fn detach(at: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// The first few processes, instances' too, that have something open on the filesystems at `at` and below: `sleep (1234)`.
+/// Lists up to [`MAX_USERS`] processes, including those in instances, that have files open at or under `at`. Entries
+/// look like `sleep (1234)`.
 pub(super) fn users(at: &Path) -> Vec<String> {
     let mounts = mountinfo::read().unwrap_or_default();
     let filesystems: BTreeSet<(u32, u32)> =
@@ -116,23 +121,23 @@ pub(super) fn users(at: &Path) -> Vec<String> {
     named.take(MAX_USERS).collect()
 }
 
-/// The number of the filesystem that a file is on, without asking a server that may be gone.
+/// Returns the device number of the filesystem that contains `path`, without contacting a network file server that may
+/// be down.
 fn filesystem_of(path: &Path) -> Option<(u32, u32)> {
     let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
     Some((found.stx_dev_major, found.stx_dev_minor))
 }
 
-/// Whether something is mounted exactly there.
 pub(super) fn is_mountpoint(at: &Path) -> Result<bool, DiskError> {
     Ok(mountinfo::read()?.iter().any(|m| m.at == at))
 }
 
-/// The uppermost mount on exactly that path.
+/// Returns the topmost mount on `at`, ignoring mounts under it.
 pub(super) fn uppermost(at: &Path) -> Result<Option<Mount>, DiskError> {
     Ok(mountinfo::read()?.into_iter().rev().find(|m| m.at == at))
 }
 
-/// Opens a path with `root` as its root: links of the image cannot lead out of it.
+/// Opens `inside` as if `root` were `/`, so that symlinks in the image cannot escape it.
 fn open_inside(root: &Path, inside: &Path, flags: OFlags) -> io::Result<OwnedFd> {
     let directory = rustix::fs::openat(
         CWD,
@@ -144,9 +149,9 @@ fn open_inside(root: &Path, inside: &Path, flags: OFlags) -> io::Result<OwnedFd>
     Ok(openat2(&directory, inside, flags | OFlags::CLOEXEC, Mode::empty(), resolve)?)
 }
 
-/// The first `limit` bytes of a regular file of an image; `None`: it does not exist.
+/// Reads up to `limit` bytes from a regular file in an image. Returns `None` if there is no such file.
 pub(super) fn read_inside(root: &Path, inside: &Path, limit: usize) -> Option<String> {
-    // Opening a FIFO would block.
+    // Use O_NONBLOCK, because opening a FIFO would otherwise block.
     let fd = open_inside(root, inside, OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
     let file = File::from(fd);
     if !file.metadata().ok()?.is_file() {
@@ -157,7 +162,8 @@ pub(super) fn read_inside(root: &Path, inside: &Path, limit: usize) -> Option<St
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The real path of a directory of an image, without following links out of it; `None`: it does not exist.
+/// Resolves a directory in an image to its host path, keeping symlinks inside the image. Returns `None` if the
+/// directory does not exist.
 pub(super) fn directory_inside(root: &Path, inside: &Path) -> Option<PathBuf> {
     let fd = open_inside(root, inside, OFlags::PATH | OFlags::DIRECTORY).ok()?;
     let path = fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd())).ok()?;

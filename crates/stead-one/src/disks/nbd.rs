@@ -1,7 +1,7 @@
-//! Network block devices: the choice of a device, and the two programs behind them.
+//! Selects network block devices and connects them with qemu-nbd or rbd-nbd.
 //!
-//! A device has no owner until a program is connected, which takes a while: a script holds its lock until then. Does
-//! not own the images.
+//! A device looks free until the connection is established, which takes a while, so a script holds a lock on the device
+//! until then. This module does not create or delete images.
 
 use super::{DiskError, program, step::Cache};
 use std::{
@@ -12,40 +12,37 @@ use std::{
 };
 use stead_os::{PathContext, command};
 
-/// Pause between two looks while waiting.
 const GLANCE: Duration = Duration::from_millis(20);
-/// Time limit for a device to get its size while it is being connected, or after its image has grown.
+/// How long to wait for a device to report its size after it is connected or its image is grown.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
-/// Time limit for a disconnected qemu-nbd to write back its cache and end. It is not killed, because that would leave
-/// the image half written.
+/// How long to wait for a disconnected qemu-nbd to flush its cache and exit. It is never killed, because that would
+/// leave the image partly written.
 const DISCONNECT_PATIENCE: Duration = Duration::from_secs(60);
-/// Most devices considered: the kernel makes 16 by default, or as many as configured.
+/// Maximum number of devices to scan. The kernel creates 16 unless `nbds_max` is set.
 const MOST: u32 = 256;
 
-/// The program that needs a device.
+/// The tool that will serve a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Program {
-    /// qemu-nbd.
     Qemu,
-    /// rbd-nbd.
     Rbd,
 }
 
-/// A device that nothing is connected to.
+/// An nbd device that is not connected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Free {
-    /// `/dev/nbd0`.
+    /// The device path, such as `/dev/nbd0`.
     pub device: PathBuf,
-    /// Whether the kernel would send it NBD_CMD_WRITE_ZEROES.
+    /// True if the kernel would send NBD_CMD_WRITE_ZEROES on this device.
     pub zeroes: bool,
 }
 
-/// The devices that a program may use, the best first.
+/// Returns the devices that `program` may use, in order of preference.
 ///
-/// A kernel that knows WRITE_ZEROES (observed with 6.12) keeps sending it to a device whose previous program supported
-/// it, as qemu-nbd does. rbd-nbd (observed with 18.2) does not support it, logs that, and stops answering: writers to
-/// the device hang until the host is reset. So rbd-nbd gets devices that qemu-nbd never had, from the first on as it
-/// chooses itself, and qemu-nbd those it had before, then the last.
+/// Once a server that supports WRITE_ZEROES, such as qemu-nbd, has used a device, the kernel keeps sending that command
+/// on it (observed with 6.12). rbd-nbd (observed with 18.2) logs it as unsupported and stops responding, and writers
+/// then hang until the host is reset. rbd-nbd therefore gets only devices that qemu-nbd has never used, lowest first,
+/// matching its own choice. qemu-nbd prefers devices that it has used before, then the highest numbers.
 pub fn choice(program: Program, free: &[Free]) -> Vec<PathBuf> {
     let devices = |zeroes: bool| free.iter().filter(move |f| f.zeroes == zeroes).map(|f| f.device.clone());
     match program {
@@ -54,30 +51,30 @@ pub fn choice(program: Program, free: &[Free]) -> Vec<PathBuf> {
     }
 }
 
-/// The device that this host offers.
+/// The result of looking for a free nbd device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Offer {
-    /// None, because the module is not loaded.
+    /// The nbd module is not loaded.
     #[default]
     NoModule,
-    /// No free, suitable device.
+    /// No suitable device is free.
     NoneFree,
-    /// This device.
     Device(PathBuf),
 }
 
-/// Finds a device for `program` and locks it against other scripts while the file is open. `locks` is a directory.
+/// Finds a device for `program` and locks it with a file in the directory `locks`. Other scripts cannot take the device
+/// while the returned file is open.
 pub(super) fn reserve(program: Program, locks: &Path) -> Result<(Offer, Option<fs::File>), DiskError> {
     if !sys("nbd0").exists() {
         return Ok((Offer::NoModule, None));
     }
-    fs::create_dir_all(locks).at("make", locks)?;
+    fs::create_dir_all(locks).at("create", locks)?;
     for device in choice(program, &free()) {
         let name = device.file_name().unwrap_or_default();
         let path = locks.join(name);
         let lock = fs::File::create(&path).at("open", &path)?;
         let locked = rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive).is_ok();
-        // The previous owner of the lock may have connected it.
+        // Check again, because the previous lock holder may have connected the device.
         if locked && name.to_str().is_some_and(is_free) {
             return Ok((Offer::Device(device), Some(lock)));
         }
@@ -121,7 +118,7 @@ fn qemu_arguments(image: &Path, device: &Path, cache: Option<&Cache>, readonly: 
     arguments
 }
 
-/// Connects a qcow2 image.
+/// Connects a qcow2 image to `device` and waits until the device is usable.
 pub(super) fn connect(
     image: &Path,
     device: &Path,
@@ -132,29 +129,29 @@ pub(super) fn connect(
     wait_for_size(device, 1)
 }
 
-/// Waits until a device has at least this size.
+/// Waits until the device reports at least `size_bytes`.
 fn wait_for_size(device: &Path, size_bytes: u64) -> Result<(), DiskError> {
     let deadline = Instant::now() + CONNECT_PATIENCE;
     while size_of(device) < size_bytes {
         if Instant::now() > deadline {
-            return Err(DiskError::Unexpected(format!("{} did not get its size", device.display())));
+            return Err(DiskError::Unexpected(format!("timed out waiting for {} to report the size of its image", device.display())));
         }
         thread::sleep(GLANCE);
     }
     Ok(())
 }
 
-/// The size of a device in bytes; 0 while nothing is connected to it.
+/// Returns the size of a device in bytes, or 0 if it is not connected.
 fn size_of(device: &Path) -> u64 {
     let sectors = fs::read_to_string(sys_of(device).join("size")).unwrap_or_default();
-    // The kernel counts in 512 bytes, whatever the device's blocks are.
+    // sysfs reports the size in 512-byte sectors, regardless of the device's block size.
     sectors.trim().parse::<u64>().unwrap_or_default() * 512
 }
 
-/// Disconnects a qcow2 image, if it is this one that the device is connected to.
+/// Disconnects `device` if it is connected to `image`. A connection to any other image is left alone.
 pub(super) fn disconnect(device: &Path, image: &Path) -> Result<(), DiskError> {
     let Ok(pid) = fs::read_to_string(sys_of(device).join("pid")) else { return Ok(()) };
-    // The kernel reports the waiting thread, which ends first; its process closes the image afterwards.
+    // sysfs names the nbd client thread, which exits before its process closes the image. Wait for the process instead.
     let status = fs::read_to_string(format!("/proc/{}/status", pid.trim())).unwrap_or_default();
     let Some(process) = process_of(&status) else { return Ok(()) };
     let ours = || {
@@ -165,12 +162,12 @@ pub(super) fn disconnect(device: &Path, image: &Path) -> Result<(), DiskError> {
         return Ok(());
     }
     program("qemu-nbd").arg("--disconnect").arg(device).run()?;
-    // The next user of the image, the transfer driver or a deploy, finds it complete and unlocked.
+    // Wait for qemu-nbd to exit, so that the transfer driver or the next deploy finds the image flushed and unlocked.
     let deadline = Instant::now() + DISCONNECT_PATIENCE;
     while ours() {
         if Instant::now() > deadline {
             return Err(DiskError::Unexpected(format!(
-                "qemu-nbd (process {process}) does not release {}",
+                "timed out waiting for qemu-nbd (PID {process}) to close {}",
                 image.display()
             )));
         }
@@ -179,12 +176,12 @@ pub(super) fn disconnect(device: &Path, image: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// The process of a thread, by its `/proc/<id>/status`.
+/// Extracts the process ID (Tgid) from a thread's `/proc/<id>/status`.
 fn process_of(status: &str) -> Option<u32> {
     status.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
 }
 
-/// The options by which Ceph's programs reach an image's cluster.
+/// Returns the options that Ceph's tools need to connect to an image's cluster.
 fn rbd_access(user: Option<&str>, conf: Option<&Path>) -> impl Iterator<Item = String> {
     let conf = conf.map(|conf| ["--conf".to_owned(), conf.display().to_string()]);
     let user = user.map(|user| ["--id".to_owned(), user.to_owned()]);
@@ -210,7 +207,7 @@ fn rbd_arguments(
     arguments
 }
 
-/// Maps a Ceph image; returns its device. Without a given device rbd-nbd loads the module and chooses one.
+/// Maps a Ceph image and returns its device. If `device` is `None`, rbd-nbd loads the module and picks a device.
 pub(super) fn map_rbd(
     image: &str,
     device: Option<&Path>,
@@ -222,7 +219,8 @@ pub(super) fn map_rbd(
     Ok(PathBuf::from(said.trim()))
 }
 
-/// Grows a Ceph image that is mapped as `device`, unless it is that large; rbd-nbd tells the kernel its new size.
+/// Grows the Ceph image that is mapped to `device`, unless it is already large enough. rbd-nbd reports the new size to
+/// the kernel.
 pub(super) fn grow_rbd(
     image: &str,
     device: &Path,
@@ -243,9 +241,9 @@ fn rbd_grow_arguments(image: &str, user: Option<&str>, conf: Option<&Path>, size
     arguments
 }
 
-/// Unmaps a Ceph image, wherever it is mapped.
+/// Unmaps a Ceph image from every device that it is mapped to.
 pub(super) fn unmap_rbd(image: &str) -> Result<(), DiskError> {
-    // Without rbd-nbd nothing was mapped, so there is nothing to undo.
+    // If rbd-nbd is not installed, the image cannot have been mapped.
     if command::find("rbd-nbd").is_none() {
         return Ok(());
     }
@@ -256,7 +254,7 @@ pub(super) fn unmap_rbd(image: &str) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// Devices of an image in the output of `rbd-nbd list-mapped`.
+/// Returns the devices that the output of `rbd-nbd list-mapped` lists for `image`.
 fn rbd_devices(said: &str, image: &str) -> Vec<String> {
     let list: Vec<serde_json::Map<String, serde_json::Value>> =
         serde_json::from_str(said).unwrap_or_default();
@@ -316,7 +314,7 @@ mod tests {
         let thread =
             "Name:\tqemu-nbd\nUmask:\t0022\nState:\tD (disk sleep)\nTgid:\t1106\nNgid:\t0\nPid:\t1109\n";
         assert_eq!(process_of(thread), Some(1106));
-        // It ended meanwhile.
+        // The status is empty if the thread has already exited.
         assert_eq!(process_of(""), None);
         let own = fs::read_to_string("/proc/thread-self/status").unwrap();
         assert_eq!(process_of(&own), Some(std::process::id()));

@@ -1,8 +1,8 @@
-//! Which paths a VM's disks may have.
+//! Locates a VM's files on the host and restricts which paths its disks may refer to.
 //!
-//! A disk is `<datastores>/<system datastore>/<vm>/disk.<id>`, or what that is a link to: the file in the image datastore
-//! that the document names, one of its snapshots, or, for block disks, a device. Anything else is another VM's, another
-//! user's image, or the host's, and is refused.
+//! A disk is `<datastores>/<system datastore>/<vm>/disk.<id>`. That path may be a symlink to the image that the VM
+//! document names, to a snapshot of that image or, for block disks, to a device. Any other target is rejected, because
+//! it would belong to another VM, another user or the host.
 
 use crate::{
     document::{Disk, DiskKind},
@@ -18,67 +18,61 @@ use stead_os::{PathContext, PathError, mountinfo};
 /// The driver's directories on a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
-    /// State of mounts and consoles, which a reboot ends: `/run/stead-one`.
+    /// The runtime directory for mounts and consoles, normally `/run/stead-one`. A reboot clears it.
     pub run: PathBuf,
-    /// `datastore_location` of the configuration.
+    /// The `datastore_location` setting from lxdrc.
     pub datastores: PathBuf,
 }
 
-/// A path that may not be used.
+/// A disk's path is missing or not allowed.
 #[derive(Debug, thiserror::Error)]
 pub enum PlaceError {
-    /// Not there, or not reachable.
+    /// The path does not exist or cannot be accessed.
     #[error(transparent)]
     Find(#[from] PathError),
-    /// It leads elsewhere.
-    #[error("disk {disk} ({}) leads to {}, which is neither the VM's nor its image's", .path.display(), .to.display())]
+    /// The path resolves to a location that the VM may not use.
+    #[error("disk {disk} ({}) resolves to {}, which does not belong to the VM or its image", .path.display(), .to.display())]
     Outside {
-        /// Which disk.
         disk: DiskId,
-        /// Where it should be.
+        /// The disk's path in the VM's directory.
         path: PathBuf,
-        /// Where it is.
+        /// The path after resolving symlinks.
         to: PathBuf,
     },
-    /// A directory, a socket, …
-    #[error("disk {disk} ({}) is neither a file nor a block device", .path.display())]
+    /// The path is some other type of file, such as a directory or socket.
+    #[error("disk {disk} ({}) is not a regular file or block device", .path.display())]
     Kind {
-        /// Which disk.
         disk: DiskId,
-        /// Where it is.
         path: PathBuf,
     },
-    /// The document has no history, so there is no directory.
-    #[error("the document does not say in which datastore VM {0} is")]
+    /// The document has no history record, so the VM's directory is unknown.
+    #[error("the VM document does not specify a datastore for VM {0}")]
     NoDatastore(VmId),
 }
 
 impl Place {
-    /// Everything of one instance here.
+    /// Returns the instance's runtime directory.
     pub fn directory(&self, name: &InstanceName) -> PathBuf {
         self.run.join(name.as_str())
     }
-    /// Where a disk that is not root is mounted.
+    /// Returns the host mount point of a non-root disk.
     pub fn mountpoint(&self, name: &InstanceName, disk: DiskId) -> PathBuf {
         self.directory(name).join(format!("disk.{disk}"))
     }
-    /// The VM's directory in its datastore.
-    ///
-    /// # Errors
-    /// The document does not name the datastore.
+    /// Returns the VM's directory in its system datastore. Fails if the datastore is unknown.
     pub fn vm(&self, vm: VmId, datastore: Option<DatastoreId>) -> Result<PathBuf, PlaceError> {
         let datastore = datastore.ok_or(PlaceError::NoDatastore(vm))?;
         Ok(self.datastores.join(datastore.to_string()).join(vm.to_string()))
     }
 
-    /// The mount point that a datastore is on. Another one later means that the datastore is not mounted.
+    /// Returns the mount point that contains a datastore. If it changes later, the datastore has been unmounted.
     pub fn mount_of(&self, datastore: Option<DatastoreId>) -> Option<PathBuf> {
         let directory = fs::canonicalize(self.datastores.join(datastore?.to_string())).ok()?;
         Some(mountinfo::holding(&mountinfo::read().ok()?, &directory)?.at.clone())
     }
 
-    /// Whether OpenNebula has deleted the VM's directory, or moved it away: it is gone from its datastore, which is on the
-    /// same `mount` as when the VM was deployed.
+    /// Returns true if OpenNebula has deleted or moved the VM's directory. A missing directory counts only if the
+    /// datastore is still on `mount`, where it was at deploy time.
     pub fn is_deleted(&self, vm: VmId, datastore: Option<DatastoreId>, mount: &Path) -> bool {
         let Ok(directory) = self.vm(vm, datastore) else { return false };
         let is_gone =
@@ -86,11 +80,8 @@ impl Place {
         is_gone(&directory) && self.mount_of(datastore).is_some_and(|now| now == mount)
     }
 
-    /// The file or device with a disk's bytes, with links resolved, and the files and directories that may contain
-    /// its backing files.
-    ///
-    /// # Errors
-    /// [`PlaceError`].
+    /// Resolves a disk to its file or block device. Also returns the files and directories in which its backing files
+    /// may be.
     pub fn source(&self, vm_directory: &Path, disk: &Disk) -> Result<(PathBuf, Vec<PathBuf>), PlaceError> {
         let path = vm_directory.join(format!("disk.{}", disk.id));
         let own = real(vm_directory)?;
@@ -99,12 +90,12 @@ impl Place {
         if let (Some(datastore), Some(image)) = (disk.datastore, &disk.image)
             && let Ok(images) = real(&self.datastores.join(datastore.to_string()))
         {
-            // OpenNebula keeps the snapshots of an image beside it.
+            // OpenNebula stores an image's snapshots in `<image>.snap`.
             allowed.extend([images.join(image), images.join(format!("{image}.snap"))]);
         }
-        let kind = fs::metadata(&to).at("find", &to)?.file_type();
+        let kind = fs::metadata(&to).at("stat", &to)?.file_type();
         if kind.is_block_device() {
-            // LVM's are links to /dev/vg-one-<datastore>/…, made by the transfer driver.
+            // The LVM transfer driver creates symlinks to /dev/vg-one-<datastore>/....
             if disk.kind == DiskKind::Block && to.starts_with("/dev") {
                 return Ok((to, Vec::new()));
             }
@@ -150,7 +141,7 @@ mod tests {
         let mount = place.mount_of(Some(DatastoreId(0))).unwrap();
         let deleted = |vm, ds| place.is_deleted(VmId(vm), ds, &mount);
         assert!(deleted(9, Some(DatastoreId(0))) && !deleted(7, Some(DatastoreId(0))));
-        // A datastore that is not there now says nothing of its VMs.
+        // A missing datastore does not prove that its VMs were deleted.
         assert!(!deleted(9, Some(DatastoreId(3))) && !deleted(9, None));
         assert!(!place.is_deleted(VmId(9), Some(DatastoreId(0)), Path::new("/srv/not-mounted-now")));
         symlink(dir.path().join("1/image"), own.join("disk.1")).unwrap();
@@ -167,7 +158,7 @@ mod tests {
         for bad in [2, 3, 4, 5, 6, 7, 9] {
             assert!(place.source(&own, &disk(bad, "")).is_err(), "disk {bad}");
         }
-        // A loop device would do as LVM's, but only for what the document calls a block disk.
+        // A loop device substitutes for an LVM volume here. It is accepted only if the document declares a block disk.
         if Path::new("/dev/loop0").exists() {
             symlink("/dev/loop0", own.join("disk.8")).unwrap();
             assert!(place.source(&own, &disk(8, "")).is_err());

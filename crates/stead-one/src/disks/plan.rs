@@ -1,4 +1,4 @@
-//! Plans the steps for a disk from its content. Pure.
+//! Chooses the steps that mount a disk, based on its contents. This module does no I/O.
 
 use super::{
     fstab::{Entry, Tag},
@@ -13,66 +13,58 @@ use crate::{
 };
 use std::path::Path;
 
-/// Filesystems that are mounted. The kernel knows more, but not all of them are safe with untrusted images.
+/// The filesystem types that the driver mounts. The kernel supports more, but not all are safe with untrusted images.
 const MOUNTED: [&str; 9] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "vfat", "iso9660", "squashfs"];
-/// Filesystems that volatile disks can get.
+/// The filesystem types that a volatile disk can be formatted with.
 const MADE: [&str; 7] = ["ext4", "xfs", "btrfs", "ext2", "ext3", "f2fs", "vfat"];
-/// Filesystems whose owners the kernel can shift on a mount.
+/// The filesystem types that support idmapped mounts.
 const SHIFTABLE: [&str; 6] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs"];
 
-/// A disk that cannot be mounted.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
-    /// Its content cannot be mounted.
     #[error("disk {disk} contains {found}, which cannot be mounted")]
     Content {
-        /// Which.
         disk: DiskId,
-        /// What is on it.
+        /// A description of the disk's contents.
         found: String,
     },
-    /// A volatile disk asks for a filesystem that cannot be made.
-    #[error("disk {disk} cannot be formatted as FS={asked}: {} can be made", MADE.join(", "))]
+    /// A volatile disk requests an unsupported filesystem type.
+    #[error("cannot format disk {disk} with FS={asked}: the supported filesystems are {}", MADE.join(", "))]
     Made {
-        /// Which.
         disk: DiskId,
-        /// FS.
         asked: String,
     },
-    /// An image is blank although it is not a volatile disk.
-    #[error("disk {0} is blank: only volatile disks are formatted")]
+    #[error("disk {0} has no filesystem, and only volatile disks are formatted automatically")]
     Blank(DiskId),
-    /// No partition is a root filesystem.
-    #[error("none of the partitions of disk {0} has /etc/fstab")]
+    #[error("cannot find the root filesystem of disk {0}: no partition contains /etc/fstab")]
     NoRoot(DiskId),
-    /// Only whole filesystems can grow in use.
-    #[error("disk {0} has partitions, so it cannot be grown while it is in use")]
+    #[error("cannot grow disk {0} while it is in use because it is partitioned")]
     Partitioned(DiskId),
-    /// The host has no way to expose the image.
     #[error(
-        "disk {0} is qcow2, and this host has neither free nbd devices with qemu-nbd nor qemu-storage-daemon with FUSE"
+        "cannot attach qcow2 disk {0}: this host needs either qemu-nbd and a free nbd device, or \
+         qemu-storage-daemon and FUSE"
     )]
     NoQcow2(DiskId),
-    /// The host has no device for the Ceph image.
     #[error(
-        "disk {0} is a Ceph image, and every free network block device was used by qemu-nbd since the module was loaded, on which rbd-nbd would hang: load the module nbd with a larger nbds_max"
+        "cannot attach Ceph disk {0}: qemu-nbd has used every free nbd device since the module was loaded, \
+         and rbd-nbd hangs on such devices: reload the nbd module with a larger nbds_max"
     )]
     NoRbdDevice(DiskId),
 }
 
-/// The host's means for images.
+/// The ways in which this host can expose an image as a file or device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Offer {
-    /// A network block device for the program that the disk needs.
+    /// The nbd device reserved for the disk, if any.
     pub nbd: nbd::Offer,
-    /// Whether it has qemu-storage-daemon and /dev/fuse.
+    /// True if the host has qemu-storage-daemon and /dev/fuse.
     pub export: bool,
 }
 
-/// The step that exposes a disk's bytes as a file or device; `None`: they already are.
+/// Returns the step that exposes a disk as a raw file or device, or `None` if it is already raw.
 ///
 /// # Errors
-/// The host lacks the means.
+/// Fails if the host lacks the required tool or a free device.
 pub fn expose(
     place: &Place,
     name: &InstanceName,
@@ -112,19 +104,15 @@ pub fn expose(
     }))
 }
 
-/// How a disk's content is mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Way {
-    /// One filesystem: these steps, in order.
+    /// The disk has a single filesystem, which these steps mount.
     One(Vec<Step>),
-    /// Several partitions: the first of these that has /etc/fstab is root.
+    /// The disk has several filesystems. The first partition that contains /etc/fstab is the root.
     Search(Vec<Partition>),
 }
 
-/// How a disk is mounted at `at`.
-///
-/// # Errors
-/// [`PlanError`].
+/// Plans how to mount a disk at `at`.
 pub fn mount(
     disk: &Disk,
     bytes: &Path,
@@ -179,7 +167,7 @@ pub fn mount(
     }
 }
 
-/// Steps that mount a partition.
+/// Returns the steps that mount one partition.
 pub fn partition(bytes: &Path, partition: &Partition, at: &Path, readonly: bool) -> Vec<Step> {
     let kind = partition.filesystem.as_ref().map_or("", |f| f.kind.as_str());
     let part = Some((partition.offset_bytes, partition.length_bytes));
@@ -187,7 +175,7 @@ pub fn partition(bytes: &Path, partition: &Partition, at: &Path, readonly: bool)
     vec![Step::Loop { window, readonly }, mounted(kind, at, readonly)]
 }
 
-/// The partition that an entry of fstab names.
+/// Finds the partition that an fstab entry refers to.
 pub fn named<'a>(partitions: &'a [Partition], entry: &Entry) -> Option<&'a Partition> {
     let same = |a: Option<&String>, b: &str| a.is_some_and(|a| a.eq_ignore_ascii_case(b));
     partitions.iter().filter(|p| p.filesystem.as_ref().is_some_and(is_mountable)).find(|p| {
@@ -200,11 +188,10 @@ pub fn named<'a>(partitions: &'a [Partition], entry: &Entry) -> Option<&'a Parti
     })
 }
 
-/// Whether a filesystem may be mounted.
 pub fn is_mountable(filesystem: &Filesystem) -> bool {
     MOUNTED.contains(&filesystem.kind.as_str())
 }
-/// Whether the kernel can shift the owners of a filesystem.
+/// Returns true if the filesystem type supports idmapped mounts.
 pub fn is_shiftable(kind: &str) -> bool {
     SHIFTABLE.contains(&kind)
 }
@@ -218,7 +205,7 @@ fn mountable(disk: DiskId, filesystem: &Filesystem) -> Result<&str, PlanError> {
 }
 
 fn mounted(kind: &str, at: &Path, readonly: bool) -> Step {
-    // These two are always read-only.
+    // ISO 9660 and squashfs can only be mounted read-only.
     let readonly = readonly || matches!(kind, "iso9660" | "squashfs");
     Step::Mount { filesystem: kind.to_owned(), at: at.to_owned(), readonly }
 }

@@ -1,5 +1,5 @@
-//! The content of a disk: filesystems and partitions, by util-linux' blkid and partx. Both read the bytes,
-//! independently of the kernel, and accept plain files.
+//! Detects the filesystems and partitions on a disk with blkid and partx from util-linux. Both tools read the disk
+//! directly, so they also work on regular files.
 
 use super::{DiskError, program};
 use serde::Serialize;
@@ -10,55 +10,44 @@ use std::{
 };
 use stead_os::PathContext;
 
-/// A disk with this many leading zeros counts as blank. Every signature that blkid knows is within a tenth of this.
+/// A disk counts as blank if this many leading bytes are zero. All signatures known to blkid lie within the first tenth
+/// of this range.
 const BLANK_BYTES: u64 = 1 << 20;
-/// blkid's code for "nothing found".
+/// The exit code of blkid when it finds no signature.
 const NOTHING_FOUND: i32 = 2;
 
-/// A filesystem.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Filesystem {
-    /// `ext4`, `xfs`, …
+    /// The filesystem type, such as `ext4` or `xfs`.
     pub kind: String,
-    /// LABEL.
     pub label: Option<String>,
-    /// UUID.
     pub uuid: Option<String>,
 }
 
-/// A partition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Partition {
-    /// Its number.
     pub number: u32,
-    /// Its offset.
     pub offset_bytes: u64,
-    /// Its length.
     pub length_bytes: u64,
-    /// PARTUUID.
+    /// The PARTUUID.
     pub uuid: Option<String>,
-    /// Its filesystem.
     pub filesystem: Option<Filesystem>,
 }
 
-/// Content of a disk.
+/// The contents of a disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Layout {
-    /// None: no signature, and zeros at its beginning.
+    /// The disk has no signature and starts with zeros.
     Blank,
-    /// A filesystem from its first to its last byte.
+    /// A single filesystem spans the disk.
     Filesystem(Filesystem),
-    /// A partition table.
     Partitions(Vec<Partition>),
-    /// Something else, by blkid's name for it or as "data".
+    /// Any other contents. Holds the type that blkid reports, or "data".
     Other(String),
 }
 
-/// Looks at a file or device.
-///
-/// # Errors
-/// blkid or partx failed.
+/// Probes a file or device with blkid and partx.
 pub fn layout(bytes: &Path) -> Result<Layout, DiskError> {
     let mut found = blkid(bytes, None)?;
     if found.table && found.filesystem.is_none() {
@@ -93,7 +82,7 @@ fn blkid(bytes: &Path, window: Option<(u64, u64)>) -> Result<Found, DiskError> {
     Ok(parse_blkid(&program("blkid").args(arguments).accept(NOTHING_FOUND).run()?.text()))
 }
 
-/// Parses lines `KEY=value`, in which blkid escapes special characters by a backslash.
+/// Parses blkid's `KEY=value` lines, in which special characters are escaped with a backslash.
 fn parse_blkid(text: &str) -> Found {
     let mut found = Found::default();
     let (mut label, mut uuid, mut kind) = (None, None, None);
@@ -118,8 +107,8 @@ fn partitions(bytes: &Path) -> Result<Vec<Partition>, DiskError> {
     Ok(parse_partx(&program("partx").args(arguments).run()?.text()))
 }
 
-/// Parses lines `1 2048 20480 0d9c…-01`, in sectors of 512 bytes. The extended partition of a DOS table only contains
-/// others and no filesystem, so it needs no special treatment.
+/// Parses partx lines such as `1 2048 20480 0d9c…-01`. Offsets and lengths are in 512-byte sectors. A DOS extended
+/// partition has no filesystem, so it needs no special handling.
 fn parse_partx(text: &str) -> Vec<Partition> {
     let line = |line: &str| {
         let mut fields = line.split_whitespace();
@@ -142,7 +131,7 @@ fn is_zero(bytes: &Path) -> Result<bool, DiskError> {
     Ok(start.iter().all(|b| *b == 0))
 }
 
-/// The first bytes of a file.
+/// Reads the first 512 bytes of a file.
 pub(super) fn start(bytes: &Path) -> Result<Vec<u8>, DiskError> {
     let mut start = Vec::new();
     let file = File::open(bytes).at("open", bytes)?;
@@ -150,19 +139,18 @@ pub(super) fn start(bytes: &Path) -> Result<Vec<u8>, DiskError> {
     Ok(start)
 }
 
-/// Path of a partition's window in messages.
 impl std::fmt::Display for Partition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "partition {}", self.number)
     }
 }
 
-/// A whole file or device, or a window of it.
+/// A file or device, or a byte range within it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Window {
-    /// File or device.
+    /// The path of the file or device.
     pub bytes: PathBuf,
-    /// Offset and length; `None`: all of it.
+    /// The offset and length in bytes, or `None` for the entire file.
     pub part: Option<(u64, u64)>,
 }
 

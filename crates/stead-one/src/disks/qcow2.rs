@@ -1,6 +1,6 @@
-//! The header of a qcow2 image: which other files QEMU would open for it.
+//! Reads qcow2 headers to check which other files QEMU would open for an image.
 //!
-//! Source: QEMU's docs/interop/qcow2.txt.
+//! The format is specified in QEMU's docs/interop/qcow2.txt.
 
 use std::{
     fs::File,
@@ -8,66 +8,53 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// First bytes of an image.
 pub const MAGIC: [u8; 4] = *b"QFI\xfb";
-/// Longest name of a backing file (the format's own limit).
+/// The format's limit on the length of a backing file name.
 const MAX_NAME_BYTES: u32 = 1023;
-/// Longest chain of backing files: nobody stacks more snapshots, but a chain could be circular.
+/// Maximum length of a backing chain. Real chains are much shorter; the limit stops cycles.
 const MAX_CHAIN: usize = 64;
-/// Incompatible feature bit: the data is in another file.
+/// The incompatible-feature bit for an external data file.
 const EXTERNAL_DATA: u64 = 1 << 2;
 
-/// An image that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Qcow2Error {
-    /// Its header cannot be read.
-    #[error("cannot read the header of {}", .path.display())]
+    #[error("cannot read the qcow2 header of {}", .path.display())]
     Read {
-        /// Which.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It is not an image, or has an impossible header.
-    #[error("{} has no usable qcow2 header", .0.display())]
+    #[error("{} does not have a valid qcow2 header", .0.display())]
     Header(PathBuf),
-    /// Its data is in another file.
-    #[error("{} has its data in another file, which is not supported", .0.display())]
+    #[error("{} uses an external data file, which is not supported", .0.display())]
     ExternalData(PathBuf),
-    /// Its backing file is not allowed.
-    #[error("{} is backed by {backing:?}, which is neither the VM's nor its image's", .path.display())]
+    #[error("the backing file of {} is {backing:?}, which does not belong to the VM or its image", .path.display())]
     Backing {
-        /// The image.
         path: PathBuf,
-        /// The backing file in its header.
+        /// The backing file name as written in the header.
         backing: String,
     },
-    /// Its chain of backing files is too long.
-    #[error("the chain of backing files of {} does not end", .0.display())]
+    #[error("the backing chain of {} is circular or too long", .0.display())]
     Endless(PathBuf),
 }
 
-/// Fields of a header.
+/// The qcow2 header fields that the driver uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
-    /// Name of the backing file.
+    /// The name of the backing file.
     pub backing: Option<String>,
-    /// Whether the data is in another file.
+    /// True if the image stores its data in an external file.
     pub external_data: bool,
-    /// The disk's size.
+    /// The virtual disk size.
     pub size_bytes: u64,
 }
 
-/// Whether bytes are the beginning of an image.
+/// Returns true if `start` begins with the qcow2 magic number.
 pub fn is_image(start: &[u8]) -> bool {
     start.starts_with(&MAGIC)
 }
 
-/// Reads a header; `None`: it is not one.
-///
-/// # Errors
-/// As read(2).
+/// Reads a qcow2 header. Returns `None` if the header is invalid.
 pub fn header(mut image: impl Read + Seek) -> io::Result<Option<Header>> {
     let mut fixed = [0; 104];
     let mut filled = 0;
@@ -79,7 +66,7 @@ pub fn header(mut image: impl Read + Seek) -> io::Result<Option<Header>> {
     }
     let u32_at = |at: usize| u32::from_be_bytes([fixed[at], fixed[at + 1], fixed[at + 2], fixed[at + 3]]);
     let u64_at = |at: usize| (u64::from(u32_at(at)) << 32) | u64::from(u32_at(at + 4));
-    // 72 bytes in version 2, at least 104 in version 3.
+    // The header is 72 bytes long in version 2 and at least 104 bytes in version 3.
     let version = u32_at(4);
     let needed = match version {
         2 => 72,
@@ -107,10 +94,7 @@ pub fn header(mut image: impl Read + Seek) -> io::Result<Option<Header>> {
     Ok(Some(Header { backing, external_data, size_bytes: u64_at(24) }))
 }
 
-/// Checks that every file that QEMU would open for `image` is inside `allowed`.
-///
-/// # Errors
-/// [`Qcow2Error`].
+/// Checks that every file in the backing chain of `image` is under one of the `allowed` paths.
 pub fn check(image: &Path, allowed: &[PathBuf]) -> Result<(), Qcow2Error> {
     let mut path = image.to_owned();
     for _ in 0..MAX_CHAIN {
@@ -118,7 +102,7 @@ pub fn check(image: &Path, allowed: &[PathBuf]) -> Result<(), Qcow2Error> {
         let mut file = File::open(&path).map_err(read)?;
         let header = match header(&mut file) {
             Ok(Some(header)) => header,
-            // The last image of a chain may be raw.
+            // The last image in a backing chain may be raw.
             Ok(None) if path != image => return Ok(()),
             Ok(None) => return Err(Qcow2Error::Header(path)),
             Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Err(Qcow2Error::Header(path)),
@@ -129,7 +113,7 @@ pub fn check(image: &Path, allowed: &[PathBuf]) -> Result<(), Qcow2Error> {
         }
         let Some(name) = header.backing else { return Ok(()) };
         let error = || Qcow2Error::Backing { path: path.clone(), backing: name.clone() };
-        // `json:…`, `nbd:…` and other protocols of QEMU.
+        // Detect QEMU protocol prefixes such as `json:` and `nbd:`.
         let protocol = name.split_once(':').is_some_and(|(before, _)| !before.contains('/'));
         let next = path.parent().unwrap_or(Path::new("/")).join(&name);
         let next = std::fs::canonicalize(next).map_err(|_| error())?;
@@ -147,7 +131,7 @@ mod tests {
     use proptest::prelude::*;
     use std::{fs, io::Cursor};
 
-    /// An image of version 3 with this backing file, as far as its header goes.
+    /// Builds a version 3 header with the given backing file and feature bits.
     fn image(backing: Option<&str>, features: u64) -> Vec<u8> {
         let mut bytes = vec![0; 104];
         bytes[..4].copy_from_slice(&MAGIC);

@@ -1,4 +1,4 @@
-//! Growing a disk that is in use.
+//! Grows a disk while it is mounted.
 
 use super::{DiskError, Mapper, export, filesystem, mounts, nbd, plan::PlanError, step::Undo};
 use crate::document::{Disk, DiskKind};
@@ -6,11 +6,13 @@ use std::{fs, path::Path};
 use stead_os::{PathContext, loops};
 
 impl Mapper<'_> {
-    /// Grows a disk mounted at `at`, and its filesystem, to `size_mib`. The transfer drivers grow LVM volumes themselves;
-    /// files and Ceph images of a running VM they leave to the hypervisor's driver.
+    /// Grows the disk mounted at `at`, and its filesystem, to `size_mib`.
+    ///
+    /// OpenNebula's transfer drivers grow LVM volumes, but leave the files and Ceph images of a running VM to this
+    /// driver.
     ///
     /// # Errors
-    /// [`DiskError`]; a disk with partitions is left unchanged.
+    /// Fails without modifying the disk if it is partitioned.
     pub async fn grow(&mut self, disk: &Disk, at: &Path, size_mib: u64) -> Result<(), DiskError> {
         let (disk, kind) = (disk.id, &disk.kind);
         let partitioned =
@@ -21,21 +23,22 @@ impl Mapper<'_> {
         let Some(mount) = mounts::uppermost(at)? else {
             return Err(DiskError::Unexpected(format!("disk {disk} is not mounted on this host")));
         };
-        // Before anything is longer than the filesystem in it.
+        // Check this first, so that the disk is not grown when its filesystem cannot be.
         if let Some(why) = filesystem::why_not_grow(&mount.filesystem) {
-            return Err(DiskError::Unexpected(format!("disk {disk}: {why}")));
+            return Err(DiskError::Unexpected(format!("cannot grow disk {disk}: {why}")));
         }
         for undo in self.undos(disk) {
             match undo {
-                // QEMU's resize also shrinks an image, which discards the end of its filesystem.
+                // Compare sizes first: QEMU would also shrink the image and truncate its filesystem.
                 Undo::EndExport { pidfile, at }
-                    if fs::metadata(at).at("look at", at)?.len() < size_mib << 20 =>
+                    if fs::metadata(at).at("stat", at)?.len() < size_mib << 20 =>
                 {
                     export::grow(&export::control(pidfile), size_mib << 20).await?;
                 }
                 Undo::DisconnectNbd { .. } => {
                     return Err(DiskError::Unexpected(format!(
-                        "disk {disk} is qcow2 behind qemu-nbd, which cannot grow while it is in use: power the VM off first"
+                        "cannot grow disk {disk}: qemu-nbd does not support resizing a qcow2 image that is \
+                         in use: power off the VM first"
                     )));
                 }
                 Undo::DetachLoop { bytes, .. } => lengthen(bytes, size_mib << 20)?,
@@ -52,9 +55,9 @@ impl Mapper<'_> {
     }
 }
 
-/// Makes a file this long. A longer one stays, and so does a device.
+/// Extends a regular file to `size_bytes`. Larger files and devices are left unchanged.
 fn lengthen(path: &Path, size_bytes: u64) -> Result<(), DiskError> {
-    let now = fs::metadata(path).at("look at", path)?;
+    let now = fs::metadata(path).at("stat", path)?;
     if now.is_file() && now.len() < size_bytes {
         let file = fs::File::options().write(true).open(path).at("open", path)?;
         file.set_len(size_bytes).at("grow", path)?;

@@ -1,133 +1,108 @@
-//! Steps of mapping a disk, and their undos.
+//! The steps that map a disk, and the actions that undo them.
 
 use super::probe::Window;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// The host cache mode of an image: CACHE of the disk.
+/// The host cache mode of an image, from the disk's CACHE attribute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct Cache(pub String);
 
-/// One step. Only [`super::Mapper`] executes them; all choices were made before.
+/// One step in mapping a disk. A step contains all its parameters, so [`super::Mapper`] runs it without making
+/// decisions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "step", rename_all = "snake_case")]
 pub enum Step {
-    /// Exports an image as a raw file, by a qemu-storage-daemon with a FUSE export.
+    /// Exposes an image as a raw file through a qemu-storage-daemon FUSE export.
     Export {
-        /// The image.
         image: PathBuf,
-        /// The exported file.
+        /// The path at which the raw file appears.
         at: PathBuf,
-        /// The file for the daemon's process id.
         pidfile: PathBuf,
-        /// Its control socket.
+        /// The daemon's QMP socket.
         control: PathBuf,
-        /// CACHE.
         cache: Option<Cache>,
-        /// Whether it is read-only.
         readonly: bool,
     },
-    /// Attaches an image to a network block device of the kernel.
+    /// Connects a qcow2 image to an nbd device.
     Nbd {
-        /// The image.
         image: PathBuf,
-        /// A free device.
         device: PathBuf,
-        /// CACHE.
         cache: Option<Cache>,
-        /// Whether it is read-only.
         readonly: bool,
     },
-    /// Attaches a Ceph image to a network block device.
+    /// Maps a Ceph image to an nbd device.
     Rbd {
-        /// `pool/image`.
+        /// The image name as `pool/image`.
         image: String,
-        /// A free, suitable device; `None`: the module is not loaded yet.
+        /// The device to use, or `None` if the nbd module is not loaded yet.
         device: Option<PathBuf>,
-        /// CEPH_USER.
+        /// From CEPH_USER.
         user: Option<String>,
-        /// CEPH_CONF.
+        /// From CEPH_CONF.
         conf: Option<PathBuf>,
-        /// Whether it is read-only.
         readonly: bool,
     },
-    /// Attaches a file, or part of a file or device, to a loop device.
+    /// Attaches a file, or a byte range of a file or device, to a loop device.
     Loop {
-        /// What it attaches.
         window: Window,
-        /// Whether it is read-only.
         readonly: bool,
     },
-    /// Makes a filesystem on a blank disk.
+    /// Creates a filesystem on a blank disk.
     Format {
-        /// `ext4`, `xfs`, `btrfs`.
         filesystem: String,
     },
-    /// Gives the filesystem a new identity and, if it should grow and can offline, grows it to its device.
+    /// Assigns a new UUID to the filesystem. With `grow`, also grows it if it supports offline resizing.
     Prepare {
-        /// Its kind.
         filesystem: String,
-        /// Whether to grow it.
         grow: bool,
     },
-    /// Mounts the filesystem.
     Mount {
-        /// Its kind.
         filesystem: String,
-        /// Where.
         at: PathBuf,
-        /// Whether it is read-only.
         readonly: bool,
     },
-    /// Grows the mounted filesystem to its device.
+    /// Grows a mounted filesystem to fill its device.
     Grow {
-        /// Its kind.
         filesystem: String,
-        /// Where it is mounted.
         at: PathBuf,
     },
 }
 
-/// The undo of a step. It identifies its object independently of whether the step was finished, and undoing twice, or
-/// without the step, is not an error.
+/// The action that undoes a step. It identifies its target even if the step did not finish. Running it twice, or for a
+/// step that never ran, is not an error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "undo", rename_all = "snake_case")]
 pub enum Undo {
-    /// Ends a qemu-storage-daemon.
+    /// Stops a qemu-storage-daemon.
     EndExport {
-        /// The file with its process id.
         pidfile: PathBuf,
-        /// The exported file.
+        /// The path of the exported raw file.
         at: PathBuf,
     },
-    /// `qemu-nbd -d`.
+    /// Runs `qemu-nbd --disconnect`.
     DisconnectNbd {
-        /// The device.
         device: PathBuf,
-        /// The image it was connected to: a connection to another image is left alone.
+        /// The device is disconnected only if it still serves this image.
         image: PathBuf,
     },
-    /// `rbd-nbd unmap`.
+    /// Runs `rbd-nbd unmap`.
     UnmapRbd {
-        /// `pool/image`.
+        /// The image name as `pool/image`.
         image: String,
     },
-    /// Detaches the loop devices of a file at an offset.
+    /// Detaches the loop devices that map a file at the given offset.
     DetachLoop {
-        /// File or device.
+        /// The path of the backing file or device.
         bytes: PathBuf,
-        /// Offset of the window.
         offset_bytes: u64,
     },
-    /// Unmounts.
     Unmount {
-        /// What.
         at: PathBuf,
     },
-    /// Removes an empty directory.
+    /// Removes a directory if it is empty.
     RemoveDirectory {
-        /// Which.
         path: PathBuf,
     },
 }

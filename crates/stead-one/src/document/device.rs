@@ -1,103 +1,88 @@
-//! Disks, network interfaces, PCI devices, context and console of a VM's document.
+//! Parses the disks, NICs, PCI devices, context disk and console from a VM document.
 
 use super::{DocumentError, xml::Element};
 use crate::ids::{self, DatastoreId, DiskId, IdError, NicId, VmId};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
-/// DISK_TYPE and TYPE: the location of a disk's bytes.
+/// The storage backend of a disk, derived from DISK_TYPE and TYPE.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DiskKind {
-    /// A file in the VM's directory, or a link there to one in an image datastore.
+    /// A file in the VM's directory, or a symlink from there to an image datastore.
     File,
-    /// A block device (LVM) that the file in the VM's directory is a link to.
+    /// A block device, such as an LVM volume, that is symlinked from the VM's directory.
     Block,
-    /// An image of a Ceph pool.
+    /// An image in a Ceph pool.
     Rbd {
-        /// `pool/image`, with the suffixes of a clone or a volatile disk.
+        /// The name as `pool/image`, including the suffix for a clone or volatile disk.
         image: String,
-        /// CEPH_USER.
+        /// From CEPH_USER.
         user: Option<String>,
-        /// CEPH_CONF; `None`: Ceph's default.
+        /// From CEPH_CONF. `None` selects Ceph's default configuration.
         conf: Option<PathBuf>,
     },
 }
 
-/// Directory of Ceph's configuration. It can name libraries to load, so only files written by root are used, whatever a
-/// document says.
+/// The only directory in which CEPH_CONF may be. A Ceph configuration can load libraries, so it must be a file that
+/// root controls.
 const CEPH_DIRECTORY: &str = "/etc/ceph";
 
-/// Format of a disk's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageFormat {
-    /// Raw bytes.
     Raw,
-    /// QEMU's copy-on-write format.
     Qcow2,
 }
 
-/// TYPE of a disk.
+/// The purpose of a disk, from its TYPE attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// TYPE=fs: empty for this VM; gets a filesystem at the first deploy.
+    /// TYPE=fs: an empty disk that is formatted on the first deploy.
     Volatile,
-    /// TYPE=swap: a container cannot use it.
+    /// TYPE=swap, which containers cannot use.
     Swap,
-    /// An image.
+    /// A disk created from an image.
     Image,
 }
 
-/// I/O limits of a disk; `None` means no limit.
+/// Per-second I/O limits of a disk, from attributes such as TOTAL_BYTES_SEC and READ_IOPS_SEC. `None` means unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct DiskLimits {
-    /// TOTAL_BYTES_SEC.
     pub total_bytes: Option<u64>,
-    /// TOTAL_IOPS_SEC.
     pub total_iops: Option<u64>,
-    /// READ_BYTES_SEC.
     pub read_bytes: Option<u64>,
-    /// WRITE_BYTES_SEC.
     pub write_bytes: Option<u64>,
-    /// READ_IOPS_SEC.
     pub read_iops: Option<u64>,
-    /// WRITE_IOPS_SEC.
     pub write_iops: Option<u64>,
 }
 
-/// A disk.
+/// A DISK section of the VM document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Disk {
-    /// DISK_ID.
     pub id: DiskId,
-    /// Location of its bytes.
     pub kind: DiskKind,
-    /// Its role.
     pub role: Role,
-    /// FORMAT, otherwise DRIVER: the file's format. A guest can write a qcow2 header to the start of its own raw disk,
-    /// so the file is probed only if the document names no format.
+    /// From FORMAT, falling back to DRIVER. The file is probed only if neither is set, because a guest can write a
+    /// qcow2 header to its own raw disk.
     pub format: Option<ImageFormat>,
-    /// TARGET, if it is a path in the instance.
+    /// The mount point in the instance. Set only if TARGET is an absolute path.
     pub target: Option<PathBuf>,
-    /// READONLY.
     pub readonly: bool,
-    /// CACHE, for qcow2: `none`, `writeback`, …
+    /// The cache mode for qcow2 images, such as `none` or `writeback`.
     pub cache: Option<String>,
-    /// FS: the filesystem of a volatile disk.
+    /// The filesystem type for a volatile disk, from FS.
     pub filesystem: Option<String>,
-    /// Whether SIZE is larger than ORIGINAL_SIZE: then the filesystem is grown to the disk.
+    /// True if SIZE exceeds ORIGINAL_SIZE, in which case the filesystem is grown to fill the disk.
     pub grow: bool,
-    /// SIZE.
     pub size_mib: Option<u64>,
-    /// DATASTORE_ID: its image datastore.
+    /// The image datastore, from DATASTORE_ID.
     pub datastore: Option<DatastoreId>,
-    /// Name of its image's file in that datastore: the last part of SOURCE.
+    /// The image's file name in that datastore, which is the last component of SOURCE.
     pub image: Option<String>,
-    /// I/O limits.
     pub limits: DiskLimits,
-    /// ATTACH=YES: the disk of attach_disk and detach_disk.
+    /// True if ATTACH=YES, which marks the disk that `attach_disk` or `detach_disk` operates on.
     pub attach: bool,
 }
 
@@ -142,7 +127,6 @@ impl Disk {
             attach: disk.is_yes("ATTACH"),
         })
     }
-    /// TYPE=swap.
     pub fn is_swap(&self) -> bool {
         self.role == Role::Swap
     }
@@ -161,7 +145,7 @@ fn kind(vm: VmId, id: DiskId, role: Role, disk: Element<'_>) -> Result<DiskKind,
                 let source = disk.text("SOURCE").ok_or(DocumentError::Missing("DISK/SOURCE"))?;
                 if disk.is_yes("CLONE") { format!("{source}-{vm}-{id}") } else { source }
             };
-            // An argument of rbd-nbd: `pool/image`, or `pool/namespace/image`.
+            // Validate the name because it is passed to rbd-nbd. It must be `pool/image` or `pool/namespace/image`.
             let allowed = image.len() <= 200
                 && !image.starts_with('-')
                 && image.split('/').all(|part| !part.is_empty())
@@ -173,7 +157,7 @@ fn kind(vm: VmId, id: DiskId, role: Role, disk: Element<'_>) -> Result<DiskKind,
             if let Some(bad) = user.as_ref().filter(|u| {
                 u.starts_with('-') || !u.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
             }) {
-                return Err(IdError::new("CEPH_USER", bad, "a user of Ceph").into());
+                return Err(IdError::new("CEPH_USER", bad, "a Ceph user name").into());
             }
             let conf = disk.text("CEPH_CONF").map(|text| {
                 let path = ids::path("CEPH_CONF", &text)?;
@@ -189,47 +173,45 @@ fn kind(vm: VmId, id: DiskId, role: Role, disk: Element<'_>) -> Result<DiskKind,
     }
 }
 
-/// Mounted by the instance itself: a disk must not take their place.
+/// The instance mounts kernel filesystems at these paths, so a disk must not cover them.
 const KERNELS: [&str; 3] = ["/proc", "/sys", "/dev"];
 
-/// TARGET as a path in the instance. `vdb` and the like have no meaning in a container.
+/// Parses TARGET as a mount point in the instance. Device names such as `vdb` are ignored, since they mean nothing in a
+/// container.
 fn target(disk: Element<'_>) -> Result<Option<PathBuf>, DocumentError> {
     let Some(text) = disk.text("TARGET").filter(|t| t.starts_with('/')) else { return Ok(None) };
     let path = ids::path("TARGET", &text)?;
     let is_kernels = KERNELS.iter().any(|k| path.starts_with(k));
     if path.parent().is_none() || is_kernels {
         return Err(
-            IdError::new("TARGET", &text, "a path that is not /, and not in /proc, /sys or /dev").into()
+            IdError::new("TARGET", &text, "a path other than / and outside /proc, /sys and /dev").into()
         );
     }
     Ok(Some(path))
 }
 
-/// A word of letters and digits, for use as an argument of a program.
+/// Reads a value of up to 32 letters and digits, which is safe to pass as a command argument.
 fn word(element: Element<'_>, name: &'static str) -> Result<Option<String>, DocumentError> {
     let Some(text) = element.text(name) else { return Ok(None) };
     if text.len() > 32 || !text.bytes().all(|b| b.is_ascii_alphanumeric()) {
-        return Err(IdError::new(name, &text, "a word of letters and digits").into());
+        return Err(IdError::new(name, &text, "at most 32 letters and digits").into());
     }
     Ok(Some(text))
 }
 
-/// A network interface.
+/// A NIC section of the VM document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Nic {
-    /// NIC_ID.
     pub id: NicId,
-    /// MAC.
     pub mac: Option<String>,
-    /// BRIDGE.
     pub bridge: Option<String>,
-    /// TARGET: the interface's name on the host.
+    /// The interface name on the host, from TARGET.
     pub target: Option<String>,
-    /// INBOUND_AVG_BW, in units of 1000 bytes a second.
+    /// From INBOUND_AVG_BW, in kB/s (1 kB = 1000 bytes).
     pub inbound_kbytes: Option<u64>,
-    /// OUTBOUND_AVG_BW, in units of 1000 bytes a second.
+    /// From OUTBOUND_AVG_BW, in kB/s (1 kB = 1000 bytes).
     pub outbound_kbytes: Option<u64>,
-    /// Whether VN_MAD is one of the Open vSwitch drivers, whose ports outlive the interface.
+    /// True if VN_MAD is an Open vSwitch driver. Open vSwitch keeps a port after its interface is deleted.
     pub open_vswitch: bool,
 }
 
@@ -245,41 +227,41 @@ impl Nic {
             open_vswitch: nic.text("VN_MAD").is_some_and(|m| m.contains("ovswitch")),
         })
     }
-    /// Its name in the instance, and the name of its device.
+    /// Returns the interface name in the instance, which is also the name of the engine device.
     pub fn name(&self) -> String {
         format!("eth{}", self.id)
     }
 }
 
-/// A hardware address in the form that the engines accept.
+/// Validates a MAC address and converts it to the lower-case form that the engines accept.
 pub(crate) fn mac(text: String) -> Result<String, IdError> {
     let parts: Vec<&str> = text.split(':').collect();
     let hexadecimal = |p: &&str| p.len() == 2 && p.bytes().all(|b| b.is_ascii_hexdigit());
     if parts.len() != 6 || !parts.iter().all(hexadecimal) {
-        return Err(IdError::new("MAC", &text, "a hardware address"));
+        return Err(IdError::new("MAC", &text, "a MAC address"));
     }
     Ok(text.to_ascii_lowercase())
 }
 
-/// A network interface's name that the kernel allows.
+/// Reads and validates a network interface name.
 fn interface(nic: Element<'_>, name: &'static str) -> Result<Option<String>, DocumentError> {
     let Some(text) = nic.text(name) else { return Ok(None) };
-    // 15 is the kernel's limit (IFNAMSIZ without the terminator).
+    // The kernel allows 15 bytes (IFNAMSIZ minus the terminating NUL).
     let allowed = text.len() <= 15
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))
         && !text.starts_with(['-', '.']);
     if !allowed {
-        return Err(IdError::new(name, &text, "an interface's name").into());
+        return Err(IdError::new(name, &text, "a network interface name").into());
     }
     Ok(Some(text))
 }
 
-/// A PCI device of the host.
+/// A host PCI device that is assigned to the VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Pci {
-    /// `0000:01:00.0`.
+    /// The PCI address, such as `0000:01:00.0`.
     pub address: String,
-    /// CLASS, hexadecimal: `0300` is a display controller.
+    /// The PCI class in hexadecimal. For example, `0300` is a display controller.
     pub class: Option<String>,
 }
 
@@ -302,31 +284,29 @@ impl Pci {
     }
 }
 
-/// The context disk.
+/// The context disk, which carries OpenNebula's contextualisation data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Context {
-    /// Its DISK_ID.
     pub disk: DiskId,
 }
 
 impl Context {
-    /// A CONTEXT without a DISK_ID has no disk.
+    /// Returns `None` if the CONTEXT section has no DISK_ID, which means that there is no context disk.
     pub(super) fn of(context: Element<'_>) -> Result<Option<Self>, DocumentError> {
         Ok(context.value("DISK_ID")?.map(|disk| Self { disk }))
     }
 }
 
-/// The console: GRAPHICS of type vnc.
+/// The console settings, from a GRAPHICS section of type vnc.
 #[derive(Clone, PartialEq, Eq, Serialize)]
 pub struct Graphics {
-    /// LISTEN; `None`: all addresses.
+    /// The address to listen on. `None` means all addresses.
     pub listen: Option<std::net::IpAddr>,
-    /// PORT.
     pub port: u16,
-    /// PASSWD. A secret.
+    /// The VNC password, from PASSWD. It is omitted from serialised and debug output.
     #[serde(skip)]
     pub password: Option<String>,
-    /// COMMAND, which replaces the configured one.
+    /// Overrides the console command that is configured in lxdrc.
     pub command: Option<String>,
 }
 
@@ -341,7 +321,7 @@ impl std::fmt::Debug for Graphics {
 }
 
 impl Graphics {
-    /// `None` without a port: OpenNebula assigns it when it deploys.
+    /// Returns `None` if PORT is not set. OpenNebula assigns the port at deploy time.
     pub(super) fn of(graphics: Element<'_>) -> Result<Option<Self>, DocumentError> {
         let Some(port) = graphics.text("PORT") else { return Ok(None) };
         let port: u16 = match port.parse() {
@@ -352,7 +332,7 @@ impl Graphics {
         };
         let listen = graphics.text("LISTEN");
         let listen = listen
-            .map(|l| l.parse().map_err(|_| IdError::new("GRAPHICS/LISTEN", &l, "an address")))
+            .map(|l| l.parse().map_err(|_| IdError::new("GRAPHICS/LISTEN", &l, "an IP address")))
             .transpose()?;
         Ok(Some(Self { listen, port, password: graphics.text("PASSWD"), command: graphics.text("COMMAND") }))
     }

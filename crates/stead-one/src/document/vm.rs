@@ -1,4 +1,4 @@
-//! A VM, as described by its document.
+//! Parses the VM-level attributes of a VM document.
 
 use super::{
     Context, Disk, DocumentError, Graphics, Nic, Pci,
@@ -7,66 +7,57 @@ use super::{
 use crate::ids::{DatastoreId, DiskId, IdError, InstanceName, VmId};
 use serde::Serialize;
 
-/// Limits on CPUs and memory, more than any host has: larger values are mistakes.
+/// Upper bound for the CPU attribute. It exceeds any real host, so a larger value must be a mistake.
 const MAX_CPU: f64 = 100_000.0;
 
-/// A VM.
+/// The validated contents of a VM document.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Vm {
-    /// Its number.
     pub id: VmId,
-    /// Its instance: DEPLOY_ID, otherwise `one-<id>`.
+    /// The instance name: DEPLOY_ID if set, otherwise `one-<id>`.
     pub name: InstanceName,
-    /// NAME, for people.
+    /// The display name, from NAME.
     pub label: String,
-    /// CPU: shares of a core.
+    /// The CPU allowance in cores, from CPU. It may be fractional.
     pub cpu: Option<f64>,
-    /// VCPU: visible cores.
+    /// The number of cores that the guest sees, from VCPU.
     pub vcpu: Option<u64>,
-    /// MEMORY.
     pub memory_mib: Option<u64>,
-    /// CPUs of all NUMA nodes that it is pinned to, in order; empty: not pinned.
+    /// The sorted host CPUs that the VM's NUMA nodes are pinned to. Empty if the VM is not pinned.
     pub pinned_cpus: Vec<u32>,
-    /// Disks, in the order of the document.
+    /// The disks in document order.
     pub disks: Vec<Disk>,
-    /// The root disk.
+    /// The disk that holds the root filesystem.
     pub root: Option<DiskId>,
-    /// Network interfaces.
     pub nics: Vec<Nic>,
-    /// PCI devices.
     pub pci: Vec<Pci>,
-    /// The context disk.
     pub context: Option<Context>,
-    /// The console.
     pub graphics: Option<Graphics>,
-    /// DATA of RAW of type lxd or incus.
+    /// The DATA attribute of the RAW section of type lxd or incus.
     pub raw: Option<String>,
-    /// LXD_SECURITY_PRIVILEGED.
+    /// From LXD_SECURITY_PRIVILEGED.
     pub privileged: Option<bool>,
-    /// LXD_SECURITY_NESTING.
+    /// From LXD_SECURITY_NESTING.
     pub nesting: Option<bool>,
-    /// LXD_PROFILE.
+    /// From LXD_PROFILE.
     pub profile: Option<String>,
-    /// The system datastore its directory is in, by the newest history record.
+    /// The system datastore that holds the VM's directory, according to the latest history record.
     pub datastore: Option<DatastoreId>,
 }
 
 impl Vm {
-    /// Whether it was imported into OpenNebula: such an instance has another name, and no disks of OpenNebula.
+    /// Returns true if the instance was imported into OpenNebula. An imported instance keeps its original name and has
+    /// no OpenNebula disks.
     pub fn is_imported(&self) -> bool {
         self.name.vm() != Some(self.id)
     }
-    /// The disk with this number.
     pub fn disk(&self, id: DiskId) -> Option<&Disk> {
         self.disks.iter().find(|d| d.id == id)
     }
 }
 
-/// Parses a document: a `<VM>`, or one that contains a `<VM>`. Returns the VM and the text of its element, which is
-/// kept with the instance.
-///
-/// # Errors
-/// [`DocumentError`].
+/// Parses a `<VM>` or `<VMM_DRIVER_ACTION_DATA>` document. Returns the VM and the trimmed XML of its `<VM>` element,
+/// which the driver stores in the instance's configuration.
 pub fn read(text: &str) -> Result<(Vm, String), DocumentError> {
     let document = parse(text)?;
     let root = document.root_element();
@@ -80,8 +71,8 @@ pub fn read(text: &str) -> Result<(Vm, String), DocumentError> {
     Ok((of(Element(Some(vm)))?, kept(vm, text)))
 }
 
-/// The text of a VM's element without what the driver never reads: the user's own attributes and the context's. They may be
-/// megabytes, and whatever is kept with an instance is in each answer of the engine about it.
+/// Returns the XML of a `<VM>` element without the user and context attributes that the driver never reads. These can
+/// be megabytes long, and the engine includes the stored document in every response about the instance.
 fn kept(vm: roxmltree::Node<'_, '_>, text: &str) -> String {
     let of = |parent: &'static str| vm.descendants().find(move |n| n.has_tag_name(parent)).into_iter();
     let dropped = |parent: &'static str, is_read: fn(&str) -> bool| {
@@ -111,7 +102,7 @@ fn of(vm: Element<'_>) -> Result<Vm, DocumentError> {
         (Some(id), _) | (None, Some(id)) => id,
         (None, None) => return Err(DocumentError::Missing("VM/ID")),
     };
-    // Before it is deployed, DEPLOY_ID is empty.
+    // DEPLOY_ID is empty until the first deploy.
     let name = vm.value("DEPLOY_ID")?.unwrap_or_else(|| InstanceName::of(id));
     if let Some(other) = name.vm().filter(|other| *other != id) {
         return Err(DocumentError::TwoVms(format!("ID is {id}, DEPLOY_ID is one-{other}")));
@@ -168,13 +159,13 @@ fn cpu(template: Element<'_>) -> Result<Option<f64>, DocumentError> {
     let Some(text) = template.text("CPU") else { return Ok(None) };
     match text.parse::<f64>() {
         Ok(cpu) if cpu > 0.0 && cpu <= MAX_CPU => Ok(Some(cpu)),
-        _ => Err(IdError::new("CPU", &text, "a number above 0").into()),
+        _ => Err(IdError::new("CPU", &text, "a positive number").into()),
     }
 }
 
 fn positive(template: Element<'_>, name: &'static str) -> Result<Option<u64>, DocumentError> {
     match template.number(name)? {
-        Some(0) => Err(IdError::new(name, "0", "a number above 0").into()),
+        Some(0) => Err(IdError::new(name, "0", "a positive number").into()),
         other => Ok(other),
     }
 }
@@ -188,20 +179,20 @@ fn flag(user: Element<'_>, name: &'static str) -> Result<Option<bool>, DocumentE
     }
 }
 
-/// Profiles' names become part of a URL's path; the engines allow nearly all others.
+/// Validates a profile name. The engines accept almost any name, but it must be safe to use in a URL path.
 fn profile(name: String) -> Result<String, DocumentError> {
     if name.contains('/') || name.starts_with('.') || name.len() > 63 || name.chars().any(char::is_control) {
-        return Err(IdError::new("LXD_PROFILE", &name, "a profile's name").into());
+        return Err(IdError::new("LXD_PROFILE", &name, "a valid profile name").into());
     }
     Ok(name)
 }
 
-/// CPUs of every NUMA_NODE, each `0,4` or `0-3`.
+/// Collects the pinned CPUs of all NUMA_NODE sections. Each CPUS value is a list such as `0,4` or `0-3`.
 fn pinned_cpus(template: Element<'_>) -> Result<Vec<u32>, DocumentError> {
     let mut cpus = Vec::new();
     for node in template.children("NUMA_NODE") {
         let Some(text) = node.text("CPUS") else { continue };
-        let error = || IdError::new("NUMA_NODE/CPUS", &text, "numbers of CPUs");
+        let error = || IdError::new("NUMA_NODE/CPUS", &text, "a CPU list such as 0,4 or 0-3");
         for part in text.split(',').map(str::trim) {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let number = |t: &str| t.parse::<u16>().map(u32::from).map_err(|_| error());
@@ -217,14 +208,15 @@ fn pinned_cpus(template: Element<'_>) -> Result<Vec<u32>, DocumentError> {
     Ok(cpus)
 }
 
-/// The first disk in OS/BOOT, otherwise the first suitable one. BOOT is like `disk10,nic0,disk2`.
+/// Selects the root disk: the first disk in OS/BOOT (a list such as `disk10,nic0,disk2`), or else the first disk that
+/// is not swap.
 fn root_disk(template: Element<'_>, disks: &[Disk]) -> Result<Option<DiskId>, DocumentError> {
     let boot = template.child("OS").text("BOOT").unwrap_or_default();
     for entry in boot.split(',').map(str::trim) {
         if let Some(number) = entry.strip_prefix("disk") {
             let id: DiskId = number.parse()?;
             if !disks.iter().any(|d| d.id == id && !d.is_swap()) {
-                return Err(IdError::new("OS/BOOT", entry, "a disk of the VM that can be root").into());
+                return Err(IdError::new("OS/BOOT", entry, "one of the VM's non-swap disks").into());
             }
             return Ok(Some(id));
         }

@@ -1,5 +1,5 @@
-//! Files that the first release installed and the current one does not. They are replaced by an upgrade, and removed by
-//! an uninstall.
+//! Handles files that Stead's first release installed and the current release does not. An upgrade replaces them and an
+//! uninstall removes them.
 
 use super::{InstallError, LXDRC, Step, write};
 use crate::engine::Driver;
@@ -9,14 +9,14 @@ use std::{
 };
 use stead_os::PathContext;
 
-/// Directories of OpenNebula's source tree, below `im`, that the first release linked shared files to.
+/// The directories under `im` that the first release linked shared files to. They come from OpenNebula's source tree.
 pub(super) const SOURCES: [&str; 2] = ["common.d", "node-probes.d"];
 /// A probe that is no longer linked.
 const SHEPHERD: &str = "host/beacon/monitord-client-shepherd.sh";
-/// The part of [`LXDRC`] that was added later.
+/// The part of [`LXDRC`] that the first release did not have.
 const ADDED_TO_LXDRC: &str = "# Seconds that an instance has to shut down.\n:shutdown_timeout: 120\n\n";
 
-/// The steps of the first release that differ from the current ones.
+/// Returns the first release's steps that differ from the current ones.
 pub(super) fn steps() -> Vec<Step> {
     let steps = [Driver::Lxd, Driver::Incus].into_iter().flat_map(|driver| {
         let path = PathBuf::from(format!("im/{}-probes.d/{SHEPHERD}", driver.name()));
@@ -27,7 +27,7 @@ pub(super) fn steps() -> Vec<Step> {
     steps.collect()
 }
 
-/// Removes the obsolete links, and updates configuration files that were never edited. Returns the paths of the latter.
+/// Removes obsolete symlinks and updates configuration files that were never edited. Returns the updated files.
 pub(super) fn upgrade(remotes: &Path) -> Result<Vec<PathBuf>, InstallError> {
     let mut updated = Vec::new();
     for step in steps().into_iter().filter(|step| step.is_installed(remotes)) {

@@ -1,10 +1,10 @@
-//! Maps a VM's document to the instance that the engine is asked for.
+//! Translates a VM document into an instance specification for the engine.
 //!
-//! Owns every choice of the mapping, as a function of the document and of the state of host and server ([`Facts`]).
-//! Does not mount the disks ([`crate::disks`]).
+//! The result depends only on the document and on the observed host and server state ([`Facts`]). Mounting the disks is
+//! left to [`crate::disks`].
 //!
-//! Precedence: RAW over the template over the profile. The template's values become the instance's own settings,
-//! which override those of profiles; RAW replaces them.
+//! RAW takes precedence over the template, and the template over the profile. Template values become instance-level
+//! settings, which override the profile's, and RAW then overwrites them.
 
 mod pci;
 
@@ -23,21 +23,21 @@ use std::{
 };
 use stead_incus::types::{Config, Devices};
 
-/// Whether monitoring reports an instance: one of [`Shown`].
+/// The configuration key that stores an instance's [`Visibility`].
 pub const STATUS_KEY: &str = "user.one_status";
-/// Values of [`STATUS_KEY`].
+/// Controls whether monitoring reports an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shown {
-    /// A script is working on it: its state is not reported.
+    /// A script is changing the instance, so it is not reported.
     Busy,
-    /// Its state is reported.
+    /// The instance is reported.
     Yes,
-    /// It is saved: OpenNebula does not expect it, for however long.
+    /// The VM is saved. It is not reported, and OpenNebula does not expect it to be.
     Saved,
 }
 
 impl Shown {
-    /// As it is written.
+    /// Returns the value to store in [`STATUS_KEY`].
     pub fn value(self) -> &'static str {
         match self {
             Self::Busy => "0",
@@ -45,57 +45,59 @@ impl Shown {
             Self::Saved => "saved",
         }
     }
-    /// From an instance's settings. Without the setting, or with a value of OpenNebula's own driver, it is reported.
+    /// Reads the visibility from an instance's configuration. A missing key, or a value written by OpenNebula's own
+    /// driver, means visible.
     pub fn of(config: &Config) -> Self {
         let value = config.get(STATUS_KEY).map(String::as_str);
         [Self::Busy, Self::Saved].into_iter().find(|s| value == Some(s.value())).unwrap_or(Self::Yes)
     }
 }
 
-/// The base64 of the VM's document.
+/// The configuration key that stores the base64-encoded VM document.
 pub const DOCUMENT_KEY: &str = "user.xml";
-/// The mount point of the VM's datastore. If the datastore's directory is on another mount later, it is not mounted.
+/// The configuration key that stores the datastore's mount point at deploy time. It is used to detect an unmounted
+/// datastore.
 pub const DATASTORE_KEY: &str = "user.one_datastore";
-/// The map of user ids that the root filesystem was left with.
+/// The configuration key for the ID map that the root filesystem is currently shifted to.
 pub const IDMAP_KEY: &str = "volatile.last_state.idmap";
-/// The map of user ids that the next start uses.
+/// The configuration key for the ID map that the next start will use.
 const NEXT_IDMAP_KEY: &str = "volatile.idmap.next";
-/// Owners from here on are shifted ones: below are the users of the image itself.
+/// UIDs from this value up are treated as shifted. Lower UIDs are the image's own users.
 const FIRST_SHIFTED: u64 = 65536;
-/// The engines' usual number of user ids for an instance.
+/// The default size of an instance's ID range in both engines.
 const SHIFTED_IDS: u64 = 1_000_000_000;
-/// Whether the engine starts it with the host.
+/// The configuration key that makes the engine start an instance at boot.
 const AUTOSTART_KEY: &str = "boot.autostart";
-/// The map of files that carry no shifted owners.
+/// The ID map of a filesystem whose owners are not shifted.
 const UNSHIFTED: &str = "[]";
-/// The profile that everything falls back to; both engines always have it.
+/// The fallback profile, which always exists in both engines.
 const DEFAULT_PROFILE: &str = "default";
 
-/// What the mapping needs to know of the host and the server.
+/// The host and server state that the translation depends on.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
-    /// Profiles of the server.
+    /// The names of the server's profiles.
     pub profiles: BTreeSet<String>,
-    /// Storage pool that the instance's own directory is made in.
+    /// The storage pool in which to create the instance.
     pub pool: String,
-    /// Member of the cluster that runs here; absent: not clustered.
+    /// The local cluster member, or `None` if the engine is not clustered.
     pub member: Option<String>,
-    /// Where each disk but root is mounted on the host, the context disk among them.
+    /// The host mount point of each non-root disk, including the context disk.
     pub mountpoints: BTreeMap<DiskId, PathBuf>,
-    /// Disks whose owners can be shifted to those of an unprivileged instance.
+    /// The disks that can use an idmapped mount in an unprivileged instance.
     pub shiftable: BTreeSet<DiskId>,
-    /// Disks with further filesystems mounted into them.
+    /// The disks that have other partitions mounted inside them.
     pub nested: BTreeSet<DiskId>,
-    /// What the host has at the PCI addresses of the document.
+    /// The host's devices at the PCI addresses that the document lists.
     pub pci: BTreeMap<String, HostPci>,
-    /// Map of user ids kept from the last time.
+    /// The ID map saved by the previous deploy.
     pub idmap: Option<String>,
-    /// The mount point that the VM's datastore is on.
+    /// The mount point that contains the VM's datastore.
     pub datastore_mount: Option<PathBuf>,
 }
 
 impl Facts {
-    /// Adds what mounting a disk has shown; `shifts`: the engine can shift owners.
+    /// Records the properties of a mounted disk. `supports_shift` is true if the engine supports idmapped mounts.
     pub fn mapped(&mut self, disk: DiskId, mapped: &Mapped, shifts: bool) {
         let mut all = std::iter::once(&mapped.filesystem).chain(&mapped.inside);
         if shifts && all.all(|kind| plan::is_shiftable(kind)) {
@@ -107,64 +109,55 @@ impl Facts {
     }
 }
 
-/// The instance that the engine is asked for. It is created empty: its root filesystem is mounted into it.
+/// The instance to request from the engine. It is created empty, and the root disk is then mounted into it.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Wanted {
-    /// Its name.
     pub name: String,
-    /// Its profile.
     pub profiles: Vec<String>,
-    /// Its own settings.
+    /// Instance-level settings, which override those of the profiles.
     pub config: Config,
-    /// Its own devices.
+    /// Instance-level devices, which override those of the profiles.
     pub devices: Devices,
 }
 
-/// The document asks for an impossible instance.
+/// The VM document cannot be translated into a valid instance.
 #[derive(Debug, thiserror::Error)]
 pub enum InstanceError {
-    /// RAW is broken.
     #[error(transparent)]
     Raw(#[from] RawError),
-    /// A PCI device cannot be given to a container.
     #[error(transparent)]
     Pci(#[from] PciError),
-    /// An interface without a bridge.
-    #[error("NIC {0} has no BRIDGE")]
+    #[error("NIC {0} has no BRIDGE attribute")]
     NoBridge(String),
-    /// No disk can be the root filesystem.
-    #[error("VM {0} has no disk for its root filesystem")]
+    #[error("VM {0} has no disk that can be used as its root filesystem")]
     NoRoot(crate::ids::VmId),
-    /// Two disks have the same mount point.
-    #[error("two disks of the VM have the mount point {}", .0.display())]
+    #[error("two of the VM's disks use the same mount point, {}", .0.display())]
     SamePath(PathBuf),
 }
 
-/// The instance that a document asks for, and notes for the log.
-///
-/// # Errors
-/// [`InstanceError`].
+/// Builds the instance specification for a VM. Also returns warnings for the VM's log.
 pub fn wanted(vm: &Vm, document: &str, facts: &Facts) -> Result<(Wanted, Vec<String>), InstanceError> {
     let mut notes = Vec::new();
     let mut config = Config::new();
     limits(vm, &mut config);
     config.insert("security.privileged".into(), vm.privileged.unwrap_or(false).to_string());
     config.insert("security.nesting".into(), vm.nesting.unwrap_or(false).to_string());
-    // Without it LXD assumes that the files mounted into an empty instance are already shifted.
+    // Without this key, LXD assumes that the files mounted into an empty instance are already shifted.
     config.insert(IDMAP_KEY.into(), facts.idmap.clone().unwrap_or_else(|| UNSHIFTED.to_owned()));
     if let Some(raw) = &vm.raw {
         config.extend(raw::parse(raw)?);
     }
-    // After a reboot of the host its disks are not mounted: the engine must not start what OpenNebula has not deployed.
+    // Disable autostart. After a host reboot the disks are not mounted until OpenNebula deploys the VM again.
     if config
         .insert(AUTOSTART_KEY.into(), "false".into())
         .is_some_and(|asked| asked != "false" && asked != "0")
     {
         notes.push(format!(
-            "{AUTOSTART_KEY} in RAW is ignored: after a reboot of its host OpenNebula starts the VM, with its disks"
+            "ignoring {AUTOSTART_KEY} in RAW: after a host reboot, OpenNebula must start the VM so that \
+             its disks are mounted"
         ));
     }
-    // The driver recognises its instances by these settings, so RAW cannot override them.
+    // Set these last so that RAW cannot override them. The driver uses them to recognise its instances.
     config.insert(STATUS_KEY.into(), Shown::Busy.value().into());
     config.insert(DOCUMENT_KEY.into(), encode(document));
     if let Some(mount) = &facts.datastore_mount {
@@ -185,7 +178,7 @@ pub fn wanted(vm: &Vm, document: &str, facts: &Facts) -> Result<(Wanted, Vec<Str
         }
     }
     if let Some(swap) = vm.disks.iter().find(|d| d.is_swap()) {
-        notes.push(format!("disk {} is swap, which a container cannot use: skipped", swap.id));
+        notes.push(format!("skipping swap disk {}: containers cannot use swap disks", swap.id));
     }
     if let Some(source) = vm.context.as_ref().and_then(|c| facts.mountpoints.get(&c.disk)) {
         devices.insert("context".into(), context_device(source));
@@ -198,7 +191,7 @@ pub fn wanted(vm: &Vm, document: &str, facts: &Facts) -> Result<(Wanted, Vec<Str
     let profile = match &vm.profile {
         Some(name) if facts.profiles.contains(name) => name.clone(),
         Some(name) => {
-            notes.push(format!("profile {name:?} does not exist on the server: {DEFAULT_PROFILE} is used"));
+            notes.push(format!("profile {name:?} not found; using {DEFAULT_PROFILE} instead"));
             DEFAULT_PROFILE.to_owned()
         }
         None => DEFAULT_PROFILE.to_owned(),
@@ -206,13 +199,13 @@ pub fn wanted(vm: &Vm, document: &str, facts: &Facts) -> Result<(Wanted, Vec<Str
     Ok((Wanted { name: vm.name.to_string(), profiles: vec![profile], config, devices }, notes))
 }
 
-/// A document as it is kept with its instance.
+/// Encodes a VM document for storage in [`DOCUMENT_KEY`].
 pub fn encode(document: &str) -> String {
     use base64::Engine as _;
     base64::engine::general_purpose::STANDARD.encode(document)
 }
 
-/// A range of a map of user ids, as the engines write it.
+/// One range of an ID map, in the engines' JSON format.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct IdRange {
@@ -229,19 +222,21 @@ impl IdRange {
     }
 }
 
-/// A map of user ids in an instance's settings; empty if there is none.
+/// Parses the ID map stored under `key`. Returns an empty map if it is missing or invalid.
 fn idmap(config: &Config, key: &str) -> Vec<IdRange> {
     config.get(key).and_then(|map| serde_json::from_str(map).ok()).unwrap_or_default()
 }
 
-/// The user on the host that root of an unprivileged instance is, by the map that its next start uses.
+/// Returns the host UID that root in an unprivileged instance will map to on the next start.
 pub fn host_root(config: &Config) -> Option<u32> {
     let root = idmap(config, NEXT_IDMAP_KEY).into_iter().find(|r| r.isuid && r.nsid == 0)?;
     u32::try_from(root.hostid).ok()
 }
 
-/// The correct value of [`IDMAP_KEY`] for a root filesystem whose top directory belongs to `owner` on the host; `None`: the
-/// instance has it. The engine shifts the owners of all files from that map to the next start's.
+/// Infers the ID map of a root filesystem from `owner`, the host UID that owns its top directory. Returns `None` if
+/// [`IDMAP_KEY`] is already correct.
+///
+/// On start, the engine shifts all file owners from that map to the next one, so a wrong value would corrupt ownership.
 pub fn idmap_of_files(config: &Config, owner: u32) -> Option<String> {
     let owner = u64::from(owner);
     let assumed = idmap(config, IDMAP_KEY);
@@ -254,20 +249,20 @@ pub fn idmap_of_files(config: &Config, owner: u32) -> Option<String> {
     }
     let mut map = idmap(config, NEXT_IDMAP_KEY);
     if !map.iter().any(|r| r.has(owner)) {
-        // By another host's map: all that is known of it is who was root.
+        // The files were shifted with another host's map, and only its root UID is known.
         map = vec![IdRange { isuid: true, isgid: true, hostid: owner, nsid: 0, maprange: SHIFTED_IDS }];
     }
     serde_json::to_string(&map).ok()
 }
 
-/// CPU and memory: all that `resize` changes.
+/// Sets the CPU and memory limits, which are the only settings that `resize` changes.
 pub fn limits(vm: &Vm, config: &mut Config) {
     if let Some(memory_mib) = vm.memory_mib {
-        // LXD reads MB as 10^6 bytes.
+        // Use MiB, because LXD interprets MB as 10^6 bytes.
         config.insert("limits.memory".into(), format!("{memory_mib}MiB"));
     }
     if let Some(cpu) = vm.cpu {
-        // Rounded: 0.29 * 100 is 28.99… in floating point. 0 % would mean no limit.
+        // Round, because 0.29 * 100 is 28.99… in floating point. Use at least 1%, because 0% means unlimited.
         config.insert("limits.cpu.allowance".into(), format!("{}%", ((cpu * 100.0).round() as u64).max(1)));
     }
     if let Some(cpus) = pinned(&vm.pinned_cpus) {
@@ -277,7 +272,7 @@ pub fn limits(vm: &Vm, config: &mut Config) {
     }
 }
 
-/// CPUs as the engines read them: a single number is a count, so a single CPU is written as a range.
+/// Formats pinned CPUs for `limits.cpu`. The engines read a single number as a count, so one CPU is written as a range.
 fn pinned(cpus: &[u32]) -> Option<String> {
     match cpus {
         [] => None,
@@ -286,10 +281,7 @@ fn pinned(cpus: &[u32]) -> Option<String> {
     }
 }
 
-/// The device of an interface.
-///
-/// # Errors
-/// It has no bridge.
+/// Builds the engine device for a NIC. Fails if the NIC has no bridge.
 pub fn nic_device(nic: &Nic) -> Result<Config, InstanceError> {
     let bridge = nic.bridge.as_ref().ok_or_else(|| InstanceError::NoBridge(nic.id.to_string()))?;
     let mut device = Config::from([
@@ -304,7 +296,7 @@ pub fn nic_device(nic: &Nic) -> Result<Config, InstanceError> {
     if let Some(mac) = &nic.mac {
         device.insert("hwaddr".into(), mac.clone());
     }
-    // OpenNebula counts bytes, the engines bits.
+    // OpenNebula's rate limits are in bytes, and the engines' are in bits.
     for (key, kbytes) in [("limits.ingress", nic.inbound_kbytes), ("limits.egress", nic.outbound_kbytes)] {
         if let Some(kbytes) = kbytes.filter(|k| *k > 0) {
             device.insert(key.into(), format!("{}kbit", kbytes.saturating_mul(8)));
@@ -313,7 +305,7 @@ pub fn nic_device(nic: &Nic) -> Result<Config, InstanceError> {
     Ok(device)
 }
 
-/// Name of the device of a disk that is not root.
+/// Returns the device name for a non-root disk.
 pub fn disk_name(id: DiskId) -> String {
     format!("disk{id}")
 }
@@ -331,7 +323,7 @@ fn root_device(disk: &Disk, pool: &str) -> Config {
     device
 }
 
-/// The device of a disk that is not root; `None` when it is not mounted.
+/// Builds the engine device for a non-root disk. Returns `None` if the disk is not mounted.
 pub fn disk_device(disk: &Disk, facts: &Facts, privileged: bool) -> Option<Config> {
     let source = facts.mountpoints.get(&disk.id)?;
     let path = disk.target.clone().unwrap_or_else(|| PathBuf::from(format!("/media/{}", disk.id)));
@@ -340,14 +332,14 @@ pub fn disk_device(disk: &Disk, facts: &Facts, privileged: bool) -> Option<Confi
         ("source".to_owned(), source.display().to_string()),
         ("path".to_owned(), path.display().to_string()),
     ]);
-    // Otherwise the engines pass only the uppermost filesystem. They refuse both settings together; the filesystems
-    // of a read-only disk are already mounted read-only on the host.
+    // Without `recursive`, the engines omit submounts. They reject it together with `readonly`, but a read-only disk is
+    // already mounted read-only on the host.
     if facts.nested.contains(&disk.id) {
         device.insert("recursive".into(), "true".into());
     } else if disk.readonly {
         device.insert("readonly".into(), "true".into());
     }
-    // Without it root in an unprivileged instance has no rights on the disk.
+    // Without `shift`, root in an unprivileged instance does not own the files on the disk.
     if !privileged && facts.shiftable.contains(&disk.id) {
         device.insert("shift".into(), "true".into());
     }
@@ -355,7 +347,7 @@ pub fn disk_device(disk: &Disk, facts: &Facts, privileged: bool) -> Option<Confi
     Some(device)
 }
 
-/// The device of the context disk.
+/// Builds the engine device for the context disk.
 pub fn context_device(source: &std::path::Path) -> Config {
     Config::from([
         ("type".to_owned(), "disk".to_owned()),
@@ -365,8 +357,8 @@ pub fn context_device(source: &std::path::Path) -> Config {
     ])
 }
 
-/// A total takes precedence over reads and writes, and bytes over operations: the engines accept one limit for each
-/// direction.
+/// Applies a disk's I/O limits. The engines accept only one limit per direction, so total limits take precedence over
+/// read and write limits, and byte limits over IOPS limits.
 fn io_limits(limits: &DiskLimits, device: &mut Config) {
     let limit = |bytes: Option<u64>, iops: Option<u64>| {
         let bytes = bytes.filter(|b| *b > 0).map(|b| b.to_string());
@@ -419,14 +411,14 @@ mod tests {
             let next = (NEXT_IDMAP_KEY.to_owned(), map(1_000_000));
             idmap_of_files(&Config::from([next, (IDMAP_KEY.to_owned(), assumed.to_owned())]), owner)
         };
-        // As assumed; the top directory may belong to another user than root.
+        // The stored map is correct. The top directory need not be owned by root.
         for (assumed, owner) in [("[]", 0), ("[]", 1000), (&map(200_000), 200_000), (&map(200_000), 201_000)]
         {
             assert_eq!(correct(assumed, owner), None, "{assumed} {owner}");
         }
-        // The image was replaced by a new one.
+        // The image was replaced with a fresh, unshifted one.
         assert_eq!(correct(&map(1_000_000), 0).as_deref(), Some("[]"));
-        // A persistent image that another VM used, on this host or one with another map.
+        // A persistent image was shifted by another VM, on this host or on a host with a different map.
         assert_eq!(correct("[]", 1_000_000), Some(map(1_000_000)));
         assert_eq!(
             correct("[]", 100_000).as_deref(),

@@ -1,43 +1,41 @@
-//! PCI devices: a container cannot have one, but it can have the device nodes of the host's driver.
+//! Translates PCI passthrough into container devices. A container cannot own a PCI device, so it gets the device nodes
+//! that the host's driver provides.
 
 use crate::document::Pci;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use stead_incus::types::{Config, Devices};
 
-/// First two digits of the class of display controllers.
+/// The PCI base class of display controllers.
 const DISPLAY: &str = "03";
 
-/// The host's device at a PCI address.
+/// A PCI device on the host, as found in sysfs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct HostPci {
-    /// Its class, hexadecimal, as in sysfs: `0x030000`.
+    /// The class in sysfs notation, such as `0x030000`.
     pub class: String,
-    /// Whether its driver provides a graphics device (DRM).
+    /// True if the device's driver provides a DRM graphics device.
     pub graphics: bool,
-    /// Character devices of its driver.
+    /// The character devices that the device's driver provides.
     pub characters: Vec<PathBuf>,
 }
 
-/// A PCI device that cannot be given to the instance.
+/// A PCI device cannot be passed to the instance.
 #[derive(Debug, thiserror::Error)]
 pub enum PciError {
-    /// It does not exist.
-    #[error("the host has no PCI device {0}")]
+    #[error("PCI device {0} not found on this host")]
     Absent(String),
-    /// It exists, but its driver provides no device node.
     #[error(
-        "PCI device {address} (class {class}) cannot be given to a container: the host's driver offers neither graphics nor a character device for it"
+        "cannot pass PCI device {address} (class {class}) to a container: its host driver provides no GPU \
+         or character device"
     )]
     NoNode {
-        /// Its address.
         address: String,
-        /// Its class.
         class: String,
     },
 }
 
-/// The instance's devices for a PCI device.
+/// Builds the engine devices for one PCI device.
 pub(super) fn devices(pci: &Pci, host: Option<&HostPci>) -> Result<Devices, PciError> {
     let host = host.ok_or_else(|| PciError::Absent(pci.address.clone()))?;
     let name = |n: usize| format!("pci-{}-{n}", pci.address.replace([':', '.'], "-"));
@@ -62,7 +60,7 @@ pub(super) fn devices(pci: &Pci, host: Option<&HostPci>) -> Result<Devices, PciE
 }
 
 impl HostPci {
-    /// Looks at an address under `sys` (`/sys`); `None`: there is no device.
+    /// Reads the device at `address` from the sysfs tree at `sys`. Returns `None` if there is no such device.
     pub fn observe(sys: &Path, address: &str) -> Option<Self> {
         let device = sys.join("bus/pci/devices").join(address);
         let class = std::fs::read_to_string(device.join("class")).ok()?.trim().to_owned();
@@ -73,17 +71,17 @@ impl HostPci {
     }
 }
 
-/// Device nodes below a device: each directory with `dev` and, in `uevent`, a name below /dev. Block devices, in the
-/// subsystem `block`, are left out.
+/// Collects the character device nodes under a sysfs directory. A node is a subdirectory with a `dev` file and a
+/// DEVNAME in its `uevent`.
 fn nodes(directory: &Path, depth: usize, found: &mut Vec<PathBuf>) {
-    // device/class/node, or one bus in between.
+    // Nodes are at device/class/node, with at most one bus level in between.
     const DEEPEST: usize = 4;
     if depth > DEEPEST || found.len() >= 64 {
         return;
     }
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();
-        // Links lead out of the device, and `block` has no character devices.
+        // Skip symlinks, which lead to other devices, and `block`, which has no character devices.
         if !entry.file_type().is_ok_and(|t| t.is_dir()) || entry.file_name() == "block" {
             continue;
         }

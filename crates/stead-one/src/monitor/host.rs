@@ -1,13 +1,13 @@
-//! Properties and usage of the host, from /proc and /sys.
+//! Reads the host's properties and resource usage from /proc and /sys.
 
 use super::text::{quoted, value};
 use crate::engine::Driver;
 use std::{fmt::Write as _, fs, thread, time::Duration};
 
-/// Interval over which CPU usage is measured.
+/// The sampling interval for CPU usage.
 const CPU_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The host's properties. OpenNebula's own probe reports the space of its datastores.
+/// Returns the host's static properties in probe format. Datastore capacity is reported by OpenNebula's own probe.
 pub fn host_system(driver: Driver) -> String {
     let cpuinfo = read("/proc/cpuinfo");
     let uname = rustix::system::uname();
@@ -35,7 +35,7 @@ pub fn host_system(driver: Driver) -> String {
     out
 }
 
-/// The host's usage.
+/// Returns the host's CPU, memory and network usage in probe format.
 pub fn host_usage(driver: Driver) -> String {
     let before = jiffies(&read("/proc/stat"));
     thread::sleep(CPU_INTERVAL);
@@ -64,7 +64,7 @@ struct Memory {
     free_kib: u64,
 }
 
-/// Free memory includes caches, as OpenNebula counts it.
+/// Parses /proc/meminfo. Buffers and caches count as free memory, as they do in OpenNebula.
 fn memory(meminfo: &str) -> Memory {
     let field = |name: &str| {
         let line = meminfo.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(':'));
@@ -80,15 +80,15 @@ fn cores(stat: &str) -> u64 {
     stat.lines().filter(is_core).count() as u64
 }
 
-/// All and idle time of all cores together.
+/// Returns the total and idle time of all cores, from /proc/stat.
 fn jiffies(stat: &str) -> (u64, u64) {
     let line = stat.lines().next().unwrap_or_default();
-    // user nice system idle iowait irq softirq steal; guest times are in user's.
+    // The fields are user, nice, system, idle, iowait, irq, softirq and steal. Guest time is already included in user.
     let times: Vec<u64> = line.split_whitespace().skip(1).take(8).filter_map(|t| t.parse().ok()).collect();
     (times.iter().sum(), times.get(3).copied().unwrap_or(0) + times.get(4).copied().unwrap_or(0))
 }
 
-/// Bytes of the host's own interfaces: not loopback, bridges' ports or tunnels.
+/// Returns the bytes received and sent on physical interfaces, excluding loopback, bridge ports and tunnels.
 fn traffic(dev: &str) -> (u64, u64) {
     let own = |name: &str| {
         name.starts_with("eth") || name.starts_with("en") || name.starts_with("ib") || name.starts_with("em")

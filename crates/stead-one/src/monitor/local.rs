@@ -1,13 +1,14 @@
-//! Resource usage of instances, from the kernel's own counters: their cgroups, of either version, and the host's ends
-//! of their interfaces.
+//! Reads the resource usage of instances directly from the kernel: from cgroup v1 or v2, and from the host side of
+//! their network interfaces.
 //!
-//! The engines report the same, but enter every instance for it: Incus 6.0 takes 9 ms for each running one, on two
-//! cores. They are asked only if the counters cannot be read reliably.
+//! The engines report the same data but enter each instance to collect it, which takes Incus 6.0 about 9 ms per running
+//! instance on two cores. The caller falls back to the engine only if a counter cannot be read reliably.
 
 use std::{fs, path::Path};
 use stead_incus::types::{Instance, InstanceCpu, InstanceMemory, InstanceNetwork, InstanceState, Traffic};
 
-/// Fills in the usage of running instances; returns false if it is incomplete. `sys` is `/sys`.
+/// Fills in the usage of all running instances from the sysfs tree at `sys`. Returns false if any counter is
+/// unavailable.
 pub(super) fn fill(sys: &Path, instances: &mut [Instance]) -> bool {
     let names: Vec<String> = instances.iter().map(|i| i.name.clone()).collect();
     instances.iter_mut().filter(|i| matches!(i.status.as_str(), "Running" | "Frozen")).all(|instance| {
@@ -24,7 +25,8 @@ fn state(sys: &Path, instance: &Instance, names: &[String]) -> Option<InstanceSt
         Some(cpu_ns) => (cpu_ns, root.join("memory").join(&group).join("memory.usage_in_bytes")),
         None => (cpu_ns(&root.join(&group).join("cpu.stat"))?, root.join(&group).join("memory.current")),
     };
-    // LXC uses another name if a cgroup with this one was left over: then this is the wrong one.
+    // If a stale cgroup has this name, LXC appends `-1` to the new one. In that case the counters above are from the
+    // stale cgroup.
     let other = format!("{name}-1");
     let others = [root.join("memory"), root].map(|r| r.join(format!("lxc.payload.{other}")));
     if !names.contains(&other) && others.iter().any(|o| o.exists()) {
@@ -35,7 +37,7 @@ fn state(sys: &Path, instance: &Instance, names: &[String]) -> Option<InstanceSt
         let host =
             instance.config.get(&format!("volatile.{device}.host_name")).filter(|h| !h.contains('/'))?;
         let statistics = sys.join("class/net").join(host).join("statistics");
-        // The host's end receives what the instance sends.
+        // Swap the directions: the host side receives what the instance sends.
         let counters = Traffic {
             bytes_received: number(&statistics.join("tx_bytes"))?,
             bytes_sent: number(&statistics.join("rx_bytes"))?,
@@ -56,7 +58,7 @@ fn number(file: &Path) -> Option<i64> {
     fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
-/// `usage_usec` of a `cpu.stat`.
+/// Reads `usage_usec` from a `cpu.stat` file and converts it to nanoseconds.
 fn cpu_ns(file: &Path) -> Option<i64> {
     let text = fs::read_to_string(file).ok()?;
     let used = text.lines().find_map(|l| l.strip_prefix("usage_usec "))?;
@@ -95,15 +97,15 @@ mod tests {
         write(two.path(), "fs/cgroup/lxc.payload.one-7/memory.current", "425984\n");
         for (sys, cpu) in [(one.path(), 12_170_616), (two.path(), 12_170_000)] {
             let mut all = [instance("one-7", "Running"), instance("one-8", "Stopped")];
-            assert!(!fill(sys, &mut all), "its interface is not there");
+            assert!(!fill(sys, &mut all), "must fail while the interface is missing");
             write(sys, "class/net/veth1/statistics/rx_bytes", "5\n");
             write(sys, "class/net/veth1/statistics/tx_bytes", "6\n");
             assert!(fill(sys, &mut all));
             assert_eq!(told(&all[0]), (cpu, 425_984, 6, 5));
             assert!(all[1].state.is_none());
-            assert!(!fill(sys, &mut [instance("one-9", "Running")]), "its cgroup is not there");
+            assert!(!fill(sys, &mut [instance("one-9", "Running")]), "must fail while the cgroup is missing");
         }
-        // A second cgroup of the name, of no instance.
+        // A `-1` cgroup that belongs to no instance shows that the original cgroup is stale.
         fs::create_dir(two.path().join("fs/cgroup/lxc.payload.one-7-1")).unwrap();
         assert!(!fill(two.path(), &mut [instance("one-7", "Running")]));
         assert!(fill(two.path(), &mut [instance("one-7", "Running"), instance("one-7-1", "Stopped")]));

@@ -1,8 +1,8 @@
-//! Reports on instances and hosts to OpenNebula: `poll` for 5.8 and 5.10, probes for 5.12 and later.
+//! Reports instance and host metrics to OpenNebula, through `poll` (5.8 and 5.10) or probes (5.12 and later).
 //!
-//! Owns the texts and the numbers in them. All instances come from one request, whatever their number, and what they
-//! use from the kernel ([`local`]) or, where that is not certain, from a second request with their states. CPU is a
-//! rate: the last reading is kept in a file, and only when there is none are there two.
+//! All instances are listed with a single request. Their usage is read from the kernel ([`counters`]), with a second
+//! request to the engine as the fallback. CPU usage is a rate, so the previous reading is saved in a file. Two readings
+//! are taken only if there is no usable saved one.
 
 mod host;
 mod local;
@@ -29,27 +29,27 @@ use stead_incus::{
     types::Instance,
 };
 
-/// Pause before a second reading when there is no earlier one.
+/// The delay between two CPU readings when there is no saved reading.
 const FIRST_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The probes, as they are installed.
+/// The monitoring probes that the driver installs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
-    /// The host's properties, and instances that OpenNebula does not know.
+    /// Reports the host's properties, and instances that OpenNebula does not manage (wild VMs).
     System,
-    /// The host's usage.
+    /// Reports the host's resource usage.
     Usage,
-    /// States of instances.
+    /// Reports the state of each instance.
     Status,
-    /// Resource usage of instances.
+    /// Reports the resource usage of each instance.
     Monitor,
-    /// Reports nothing: removes what terminated VMs left on the host. That may take time; the client runs this group
-    /// by itself.
+    /// Removes the leftovers of terminated VMs and reports nothing. This can be slow, so it is in a group that the
+    /// monitoring client runs independently.
     Remains,
 }
 
 impl Probe {
-    /// Each with its directory below `im/<driver>-probes.d` and its name in `stead one`.
+    /// Every probe, with its directory under `im/<driver>-probes.d` and its name in `stead one run`.
     pub const ALL: [(Self, &'static str, &'static str); 5] = [
         (Self::System, "host/system", "host-system"),
         (Self::Usage, "host/monitor", "host-usage"),
@@ -58,20 +58,20 @@ impl Probe {
         (Self::Remains, "host/system", "vm-remains"),
     ];
 
-    /// Its name in `stead one`.
+    /// Returns the probe's name in `stead one run`.
     pub fn name(self) -> &'static str {
         Self::ALL.into_iter().find(|(probe, ..)| *probe == self).map_or("probe", |(_, _, name)| name)
     }
-    /// The probe of this name in `stead one`.
+    /// Looks up a probe by its name in `stead one run`.
     pub fn find(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|(_, _, own)| *own == name).map(|(probe, ..)| probe)
     }
 }
 
-/// The output of a probe.
+/// Runs a probe and returns its output.
 ///
 /// # Errors
-/// The engine cannot be asked. A probe that fails makes OpenNebula discard its whole group.
+/// Fails if the engine is unavailable. OpenNebula then discards the output of the entire probe group.
 pub async fn probe(
     probe: Probe,
     context: &Context,
@@ -107,7 +107,7 @@ pub async fn probe(
     }
 }
 
-/// `poll <id>`: one line.
+/// Implements `poll <id>`, which reports one instance on one line.
 pub(crate) async fn poll_one(
     context: &Context,
     rc: &Lxdrc,
@@ -121,14 +121,14 @@ pub(crate) async fn poll_one(
     })
 }
 
-/// `poll -t` and `poll`: all instances.
+/// Implements `poll` and `poll -t`, which report all instances.
 pub(crate) async fn poll_all(context: &Context, rc: &Lxdrc, templates: bool) -> Result<String, EngineError> {
     let engine = Engine::connect(context, rc).await?;
     let seen = usage(&engine, context).await?;
     Ok(text::poll_all(&seen, context.driver(), templates))
 }
 
-/// All instances of the host with their usage.
+/// Returns a report, including CPU usage, for each local instance.
 async fn usage(engine: &Engine, context: &Context) -> Result<Vec<Seen>, EngineError> {
     let file: PathBuf = context.run.join("readings.json");
     let before = Readings::load(&file);
@@ -144,12 +144,12 @@ async fn usage(engine: &Engine, context: &Context) -> Result<Vec<Seen>, EngineEr
         }
     };
     let seen = look.seen(Some((&earlier, &now)));
-    // Without it the next call takes a moment longer.
+    // Ignore write errors. The next call just has to take two readings.
     let _ = now.save(&file);
     Ok(seen)
 }
 
-/// All instances of the host with their states, as far as they run.
+/// Lists the local instances, with usage counters for the running ones.
 async fn measure(engine: &Engine, context: &Context) -> Result<Look, EngineError> {
     let mut look = list_here(engine, context, Detail::Settings).await?;
     if !local::fill(&context.sys, &mut look.instances) {
@@ -158,10 +158,10 @@ async fn measure(engine: &Engine, context: &Context) -> Result<Look, EngineError
     Ok(look)
 }
 
-/// The host's instances as one request showed them.
+/// The local instances, as returned by one list request.
 struct Look {
     instances: Vec<Instance>,
-    /// Those that a script worked on at any time meanwhile.
+    /// The names of instances that a script was changing at any point during the request.
     at_work: BTreeSet<String>,
 }
 
@@ -176,11 +176,11 @@ async fn list_here(engine: &Engine, context: &Context, detail: Detail) -> Result
 }
 
 impl Look {
-    /// The instances as they are reported, with their CPU usage between two readings.
+    /// Builds the report for each instance. CPU usage is computed from the two `readings`, if given.
     fn seen(&self, readings: Option<(&Readings, &Readings)>) -> Vec<Seen> {
         let seen = self.instances.iter().map(|instance| {
             let mut seen = Seen::of(instance);
-            // While a script works on it, only a running instance is reported.
+            // Hide a stopped instance while a script is changing it, because the state is probably transient.
             if seen.shown == Shown::Yes && !seen.runs() && self.at_work.contains(&seen.name) {
                 seen.shown = Shown::Busy;
             }

@@ -1,25 +1,25 @@
-//! CPU usage as a rate between two readings.
+//! Computes CPU usage as a rate between two readings.
 
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fs, io, path::Path, time::Duration};
 use stead_incus::types::Instance;
 
-/// Oldest usable reading: an older one would average over too long a time.
+/// Older readings are discarded, because they would average over too long a period.
 const MAX_AGE: Duration = Duration::from_secs(900);
-/// Shortest interval: closer readings are only noise.
+/// Readings closer together than this are too noisy to use.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// CPU time of every running instance at one time.
+/// The cumulative CPU time of every running instance at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Readings {
-    /// Nanoseconds since the host was booted.
+    /// The time of the reading, in nanoseconds since boot.
     at_ns: u64,
-    /// Nanoseconds by instance.
+    /// CPU time in nanoseconds, by instance name.
     used_ns: BTreeMap<String, u64>,
 }
 
 impl Readings {
-    /// The readings of instances that were just listed.
+    /// Takes a reading from freshly listed instances.
     pub fn of(instances: &[Instance]) -> Self {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
         let used = instances.iter().filter_map(|i| {
@@ -29,28 +29,29 @@ impl Readings {
         });
         Self { at_ns: now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64, used_ns: used.collect() }
     }
-    /// Loads the last readings; `None` if the file is unusable.
+    /// Loads the saved readings. Returns `None` if the file is missing or invalid.
     pub fn load(file: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(file).ok()?).ok()
     }
-    /// Saves them for the next call.
+    /// Saves the readings for the next probe run.
     pub fn save(&self, file: &Path) -> io::Result<()> {
         if let Some(directory) = file.parent() {
             fs::create_dir_all(directory)?;
         }
-        // Two probes may run at once.
+        // Include the PID in the temporary name, because two probes may run concurrently.
         let beside = file.with_extension(format!("{}", std::process::id()));
         fs::write(&beside, serde_json::to_vec(self)?)?;
         fs::rename(beside, file)
     }
-    /// Whether these give a meaningful rate for every instance of `now`.
+    /// Returns true if these readings are a usable baseline for every instance in `now`.
     pub fn serves(&self, now: &Self) -> bool {
         let age = Duration::from_nanos(now.at_ns.saturating_sub(self.at_ns));
         (MIN_INTERVAL..=MAX_AGE).contains(&age) && now.used_ns.keys().all(|n| self.used_ns.contains_key(n))
     }
 }
 
-/// Percent of one core that an instance used between two readings; after a restart, only the usage since then counts.
+/// Returns an instance's CPU usage between two readings, as a percentage of one core. If the instance restarted, only
+/// usage since the restart counts.
 pub(super) fn percent(before: &Readings, now: &Readings, name: &str) -> Option<f64> {
     let used = *now.used_ns.get(name)?;
     let earlier = before.used_ns.get(name).copied().filter(|e| *e <= used).unwrap_or(0);

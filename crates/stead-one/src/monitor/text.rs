@@ -1,4 +1,4 @@
-//! The lines that OpenNebula reads.
+//! Formats monitoring data in the syntax that OpenNebula parses.
 
 use crate::{
     engine::{Driver, kept_document},
@@ -9,18 +9,16 @@ use base64::Engine as _;
 use std::{collections::BTreeSet, fmt::Write as _};
 use stead_incus::types::{Config, Instance};
 
-/// OpenNebula's states.
+/// An instance's state, in OpenNebula's terms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// Runs.
     Running,
-    /// Frozen.
+    /// The instance is frozen.
     Paused,
-    /// Stopped.
     Poweroff,
-    /// The engine reports an error.
+    /// The engine reports the instance as being in an error state.
     Failure,
-    /// Between states.
+    /// The instance is in a transitional state.
     Unknown,
 }
 
@@ -34,7 +32,7 @@ impl State {
             _ => Self::Unknown,
         }
     }
-    /// In status probes.
+    /// Returns the state name that status probes use.
     pub fn word(self) -> &'static str {
         match self {
             Self::Running => "RUNNING",
@@ -44,7 +42,7 @@ impl State {
             Self::Unknown => "UNKNOWN",
         }
     }
-    /// In `poll`.
+    /// Returns the state code that `poll` uses.
     pub fn letter(self) -> char {
         match self {
             Self::Running => 'a',
@@ -56,36 +54,32 @@ impl State {
     }
 }
 
-/// An instance as monitoring sees it.
+/// The monitoring data for one instance.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Seen {
-    /// Its name.
     pub name: String,
-    /// Its VM; `None`: OpenNebula did not create it.
+    /// The VM ID, or `None` if OpenNebula does not manage the instance.
     pub vm: Option<VmId>,
-    /// Its state.
     pub state: State,
-    /// Whether it is reported.
     pub shown: Shown,
-    /// Memory in use.
+    /// Memory currently in use.
     pub memory_kib: u64,
-    /// Bytes received, of all interfaces but loopback.
+    /// Bytes received on all interfaces except loopback.
     pub received: u64,
-    /// Bytes sent.
+    /// Bytes sent on all interfaces except loopback.
     pub sent: u64,
-    /// Percent of one core.
+    /// CPU usage as a percentage of one core.
     pub cpu_percent: Option<f64>,
-    /// Its architecture.
     pub architecture: String,
-    /// Its settings, with those of its profiles.
+    /// The expanded configuration, including settings from profiles.
     pub config: Config,
 }
 
 impl Seen {
-    /// From the engine's answer.
     pub fn of(instance: &Instance) -> Self {
         let name: Option<InstanceName> = instance.name.parse().ok();
-        // Only an exact name or the kept document makes it ours: `one-7-copy` belongs to others.
+        // An instance belongs to OpenNebula only if it has an exact `one-<id>` name or a stored document. `one-7-copy`
+        // does not.
         let by_document = || {
             instance.config.get(DOCUMENT_KEY).filter(|d| !d.is_empty())?;
             Some(kept_document(instance, name.as_ref()?).ok()??.0.id)
@@ -109,7 +103,7 @@ impl Seen {
             name: instance.name.clone(),
         }
     }
-    /// Whether it has processes.
+    /// Returns true if the instance is running or frozen.
     pub fn runs(&self) -> bool {
         matches!(self.state, State::Running | State::Paused)
     }
@@ -121,12 +115,12 @@ impl Seen {
     }
 }
 
-/// Text for use between quotes: quotes and characters that could end the line are removed.
+/// Strips quotes, backslashes and control characters, so that the text is safe inside a quoted value.
 pub(super) fn quoted(text: &str) -> String {
     text.chars().filter(|c| !c.is_control() && *c != '"' && *c != '\\').collect()
 }
 
-/// Text as the value of an attribute, in quotes unless it is a plain name.
+/// Formats an attribute value, quoting it unless it is a plain name.
 pub(super) fn value(text: &str) -> String {
     let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     if is_plain { text.to_owned() } else { format!("\"{}\"", quoted(text)) }
@@ -136,7 +130,7 @@ fn pack(text: &str) -> String {
     base64::engine::general_purpose::STANDARD.encode(text)
 }
 
-/// The line of `poll <id>`.
+/// Formats the output of `poll <id>`.
 pub fn poll_line(seen: &Seen) -> String {
     let mut line = format!("STATE={}", seen.state.letter());
     if seen.state == State::Running {
@@ -152,7 +146,7 @@ pub fn poll_line(seen: &Seen) -> String {
     line
 }
 
-/// `poll -t`, and `poll` without templates of wild instances.
+/// Formats the output of `poll`. With `templates` (`poll -t`), includes import templates for wild instances.
 pub(super) fn poll_all(seen: &[Seen], driver: Driver, templates: bool) -> String {
     let mut out = String::from("VM_POLL=YES");
     for s in seen.iter().filter(|s| s.shown == Shown::Yes) {
@@ -166,8 +160,11 @@ pub(super) fn poll_all(seen: &[Seen], driver: Driver, templates: bool) -> String
     out
 }
 
-/// The status probe: all states. OpenNebula may conclude that an instance is missing only while no script is
-/// `at_work` on one that does not run: that one is left out, too. It does not expect saved instances.
+/// Formats the output of the status probe.
+///
+/// SYNC_STATE makes OpenNebula treat unlisted VMs as powered off. It is omitted while a script is changing an instance
+/// that is not running (see `busy`), because that instance is hidden. Saved instances are also hidden, but OpenNebula
+/// does not expect them.
 pub fn status(seen: &[Seen], at_work: &BTreeSet<String>) -> String {
     let mut out = String::new();
     let runs = |name: &String| seen.iter().any(|s| s.name == *name && s.runs());
@@ -181,7 +178,7 @@ pub fn status(seen: &[Seen], at_work: &BTreeSet<String>) -> String {
     out
 }
 
-/// The monitor probe: usage of running instances.
+/// Formats the output of the monitor probe, which lists the usage of running instances.
 pub(super) fn monitor_lines(seen: &[Seen]) -> String {
     let mut out = String::new();
     for s in seen.iter().filter(|s| s.state == State::Running && s.shown == Shown::Yes) {
@@ -203,7 +200,7 @@ pub(super) fn monitor_lines(seen: &[Seen]) -> String {
     out
 }
 
-/// Instances that OpenNebula did not create, with templates to import them.
+/// Lists the instances that OpenNebula did not create, each with an import template.
 pub(super) fn wild_lines(seen: &[Seen], driver: Driver) -> String {
     let mut out = String::new();
     for s in seen.iter().filter(|s| s.vm.is_none()) {
@@ -217,8 +214,8 @@ pub(super) fn wild_lines(seen: &[Seen], driver: Driver) -> String {
     out
 }
 
-/// A template with which OpenNebula imports an instance. Without a limit OpenNebula still wants a number: those are
-/// what its own driver wrote.
+/// Builds the template that OpenNebula uses to import an instance. OpenNebula requires CPU and memory values, so
+/// unlimited instances get the same defaults as in its own driver.
 pub fn import_template(seen: &Seen, driver: Driver) -> String {
     let setting = |key: &str| seen.config.get(key).map(String::as_str).filter(|v| !v.is_empty());
     let cpu = setting("limits.cpu.allowance").and_then(allowance).unwrap_or(0.5);
@@ -233,7 +230,7 @@ pub fn import_template(seen: &Seen, driver: Driver) -> String {
     )
 }
 
-/// `50%`, or `25ms/100ms`.
+/// Parses a CPU allowance such as `50%` or `25ms/100ms` into a number of cores.
 fn allowance(text: &str) -> Option<f64> {
     let share = match text.strip_suffix('%') {
         Some(percent) => percent.trim().parse::<f64>().ok()? / 100.0,
@@ -246,7 +243,7 @@ fn allowance(text: &str) -> Option<f64> {
     (share > 0.0 && share.is_finite()).then_some((share * 100.0).round() / 100.0)
 }
 
-/// Number of CPUs in a limit: `4` is a count, `0-3` and `0,2` are lists.
+/// Counts the CPUs in a `limits.cpu` value. `4` is a count, whereas `0-3` and `0,2` are lists.
 fn count_cpus(text: &str) -> Option<u32> {
     if let Ok(count) = text.parse::<u32>() {
         return (count > 0).then_some(count);
@@ -260,7 +257,7 @@ fn count_cpus(text: &str) -> Option<u32> {
     Some(count)
 }
 
-/// Sizes as the engines read them, in units of 2^20 bytes: `2GiB` is 2048, `512MB` is 488.
+/// Converts an engine size string to MiB. For example, `2GiB` is 2048 and `512MB` is 488.
 fn memory_mib(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
@@ -275,7 +272,7 @@ fn memory_mib(text: &str) -> Option<u64> {
         "MiB" => 1 << 20,
         "GiB" => 1 << 30,
         "TiB" => 1 << 40,
-        // A share of the host's memory: how much that is depends on the host.
+        // Percentages depend on the host's memory, so they cannot be converted.
         _ => return None,
     };
     let mib = number.checked_mul(unit)? >> 20;
@@ -338,12 +335,12 @@ mod tests {
         let nobody = BTreeSet::new();
         let lines = status(&seen, &nobody);
         assert!(!lines.contains("SYNC_STATE") && !lines.contains("one-9\""), "{lines}");
-        // One that was saved is not told either, but may stay so for months.
+        // A saved instance is hidden too. It must not suppress SYNC_STATE, because it can stay saved for months.
         let mut seen = seen;
         seen[3].shown = Shown::Saved;
         let lines = status(&seen, &nobody);
         assert!(lines.contains("SYNC_STATE") && !lines.contains("one-9\""), "{lines}");
-        // A script that works on one that runs hides nothing; the instance of one that deploys may not be there yet.
+        // A script that changes a running instance has no effect. A deploy does, even before its instance exists.
         assert_eq!(status(&seen, &["one-7".to_owned()].into()), lines);
         for elsewhere in ["one-8", "one-99"] {
             assert!(!status(&seen, &[elsewhere.to_owned()].into()).contains("SYNC_STATE"), "{elsewhere}");
@@ -354,7 +351,7 @@ mod tests {
     fn whose_an_instance_is() {
         let seen = instances();
         let vms: Vec<Option<u32>> = seen.iter().map(|s| s.vm.map(|v| v.0)).collect();
-        // one-8-copy is nobody's though it begins so; `web` was imported as VM 42 and carries its document.
+        // `one-8-copy` only resembles a VM name. `web` was imported as VM 42 and has a stored document.
         assert_eq!(vms, [Some(7), Some(8), None, Some(9), Some(42)]);
     }
 

@@ -1,7 +1,7 @@
-//! One call of a script: its input, and access to its VM.
+//! Sets up a script invocation: checks that the arguments and the document refer to the same VM, locks that VM, and
+//! connects to the engine.
 //!
-//! Owns the check that a call and its document are for the same VM, and locks that VM. Scripts for different VMs wait
-//! for each other only while they look for a free device.
+//! Scripts for different VMs run concurrently. They block each other only while searching for a free device.
 
 use super::{ScriptError, lock::lock};
 use crate::{
@@ -20,32 +20,31 @@ use std::{
 };
 use stead_incus::{requests::instances::StateAction, types::Instance};
 
-/// The input of a call, for [`super::Work`].
+/// The inputs of one script invocation.
 pub(super) struct Call<'c, 'l> {
     pub context: &'c Context,
     pub log: &'c mut Log<'l>,
-    /// The VM that the arguments name.
+    /// The VM ID from the arguments.
     pub vm: Option<VmId>,
-    /// Standard input, unchanged, for [`super::Stdin::Passed`]; empty otherwise.
+    /// The unparsed document for [`super::Stdin::Passthrough`] scripts. Empty for other scripts.
     pub passed: String,
-    /// The document and its text, for [`super::Stdin::Document`]. It describes the same VM.
+    /// The parsed document and its XML for [`super::Stdin::Document`] scripts. Its VM ID matches `vm`.
     pub document: Option<(Vm, String)>,
-    /// How long it waits for another script that works on the same VM; `None`: without limit.
+    /// How long to wait for the VM's lock. `None` waits indefinitely.
     pub patience: Option<Duration>,
 }
 
 impl<'l> Call<'_, 'l> {
-    /// The driver's configuration. Unknown keys are logged.
+    /// Loads lxdrc and logs any unknown keys.
     pub(super) fn configuration(&mut self) -> Result<Lxdrc, ScriptError> {
         let (rc, unknown) = lxdrc::load(&self.context.lxdrc())?;
         for key in unknown {
-            self.log.info(format_args!("lxdrc: unknown key {key} is ignored"));
+            self.log.info(format_args!("ignoring unknown lxdrc key {key}"));
         }
         Ok(rc)
     }
 
-    /// Runs `work` on an instance of this host, locked and with its engine connected. An instance of another member
-    /// of the engine's cluster is refused.
+    /// Locks the instance, connects to the engine and runs `work`. Fails if the instance is on another cluster member.
     pub(super) async fn on<T>(
         self,
         name: InstanceName,
@@ -59,7 +58,7 @@ impl<'l> Call<'_, 'l> {
         })
         .await
     }
-    /// As [`Self::on`], but also for instances of other members, which the script must handle.
+    /// Like [`Self::with_local_instance`], but `work` must also handle an instance that is on another member.
     pub(super) async fn wherever<T>(
         mut self,
         name: InstanceName,
@@ -89,9 +88,9 @@ impl<'l> Call<'_, 'l> {
 }
 
 impl Call<'_, '_> {
-    /// Kills a running instance of this host without waiting for its lock, which a shutdown or a start can hold for
-    /// minutes: a cancel must win. Errors are ignored here, because the script repeats all of this with the lock
-    /// held.
+    /// Kills a running local instance without taking its lock. A shutdown or start can hold the lock for minutes, and
+    /// `cancel` must be able to interrupt it. Errors are ignored, because the script repeats the kill once it has the
+    /// lock.
     pub(super) async fn kill_at_once(&self, name: &InstanceName) {
         let Ok((rc, _)) = lxdrc::load(&self.context.lxdrc()) else { return };
         let Ok(engine) = Engine::connect(self.context, &rc).await else { return };
@@ -104,7 +103,7 @@ impl Call<'_, '_> {
     }
 }
 
-/// A script at work on one VM.
+/// A running script that holds the lock on one VM.
 pub(super) struct Job<'a, 'l> {
     pub name: InstanceName,
     pub rc: &'a Lxdrc,
@@ -116,23 +115,23 @@ pub(super) struct Job<'a, 'l> {
 }
 
 impl<'a> Job<'a, '_> {
-    /// The VM's document and its text, which can be taken once.
+    /// Takes the VM document and its XML out of the job. A second call fails.
     pub(super) fn document(&mut self) -> Result<(Vm, String), ScriptError> {
         Ok(self.document.take().ok_or(DocumentError::Missing("VM"))?)
     }
-    /// The instance, on any member; `None`: there is none.
+    /// Fetches the instance from any cluster member. Returns `None` if it does not exist.
     pub(super) async fn find(&self) -> Result<Option<Instance>, ScriptError> {
         Ok(self.engine.instance(&self.name).await?.map(|t| t.value))
     }
     pub(super) fn mapper(&self) -> Result<Mapper<'a>, ScriptError> {
         Ok(Mapper::open(self.place, &self.name, &self.rc.filesystem)?)
     }
-    /// The instance, which must exist.
+    /// Fetches the instance and fails if it does not exist.
     pub(super) async fn instance(&self) -> Result<Instance, ScriptError> {
         let found = self.engine.instance(&self.name).await?;
         found.map(|t| t.value).ok_or_else(|| ScriptError::Absent(self.name.clone()))
     }
-    /// Where a disk is mounted on this host.
+    /// Returns a disk's mount point on this host.
     pub(super) fn mountpoint(&self, vm: &Vm, disk: DiskId, pool: &str) -> PathBuf {
         if vm.root == Some(disk) {
             self.engine.rootfs(pool, &self.name)
@@ -145,7 +144,7 @@ impl<'a> Job<'a, '_> {
             self.log.info(note);
         }
     }
-    /// A path for a file of the VM in a datastore; links in its directory do not lead out.
+    /// Resolves the directory part of `path` and checks that it is inside a datastore.
     pub(super) fn in_datastores(&self, path: &Path) -> Result<PathBuf, ScriptError> {
         let outside = || ScriptError::OutsideDatastores {
             path: path.to_owned(),
@@ -154,7 +153,7 @@ impl<'a> Job<'a, '_> {
         let parent = path.parent().and_then(|p| fs::canonicalize(p).ok()).ok_or_else(outside)?;
         let file = path.file_name().ok_or_else(outside)?;
         let datastores = fs::canonicalize(&self.place.datastores).map_err(|_| outside())?;
-        // A datastore can be a link to another filesystem.
+        // A datastore directory may be a symlink to another filesystem.
         let own = self.place.datastores.read_dir().into_iter().flatten().flatten();
         let roots = own.filter_map(|d| fs::canonicalize(d.path()).ok()).chain([datastores]);
         if !roots.into_iter().any(|root| parent.starts_with(root)) {

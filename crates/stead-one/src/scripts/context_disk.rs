@@ -1,4 +1,5 @@
-//! The context disk: removed before OpenNebula makes a new one, and added afterwards.
+//! Implements `prereconfigure` and `reconfigure`, which detach the context disk before OpenNebula regenerates it and
+//! attach it again afterwards.
 
 use super::{Job, Parsed, ScriptError, Words, nothing, on};
 use crate::{
@@ -11,15 +12,15 @@ use crate::{
 use serde_json::json;
 use stead_incus::Request;
 
-/// The command of OpenNebula's context package in the instance that reads the new context.
+/// The command that makes OpenNebula's context package in the guest apply the new context.
 const RECONFIGURE: [&str; 3] = ["service", "one-context-reconfigure", "restart"];
 
-/// `prereconfigure`.
+/// Parses the arguments of `prereconfigure`.
 pub(super) fn drop(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, (), async |job, ()| job.drop_context().await.map(nothing))
 }
 
-/// `reconfigure`; without a path there is no context, and nothing is done.
+/// Parses the arguments of `reconfigure`. An empty path means that the VM has no context, and the script does nothing.
 pub(super) fn put(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, !words.text(2).is_empty(), async |job, present| {
         if present {
@@ -31,7 +32,7 @@ pub(super) fn put(words: &Words<'_>) -> Parsed {
 }
 
 impl Job<'_, '_> {
-    /// Mounts the context disk.
+    /// Mounts the context disk read-only on the host.
     pub(super) fn map_context(
         &self,
         vm: &Vm,
@@ -68,7 +69,8 @@ impl Job<'_, '_> {
                 devices.remove("context");
             })
             .await?;
-        // The document of this call may already have another context: the kept document has the mounted one.
+        // Use the stored document to find the mounted disk. The document passed to this call may already describe a new
+        // context.
         if let Some(id) = kept_document(&instance, &self.name)?.and_then(|(vm, _)| vm.context).map(|c| c.disk)
         {
             self.mapper()?.unmap(id)?;
@@ -81,7 +83,7 @@ impl Job<'_, '_> {
         let mut mapper = self.mapper()?;
         self.map_context(vm, context.disk, &mut mapper)?;
         let device = instance::context_device(&self.place.mountpoint(&self.name, context.disk));
-        // The VM may get its first context now.
+        // Update the stored document too, because the VM may not have had a context before.
         let kept = instance::encode(document);
         let changed = self
             .engine
@@ -94,7 +96,7 @@ impl Job<'_, '_> {
             mapper.unmap(context.disk)?;
             return Err(error.into());
         }
-        // Not waited for: an instance without the package has no such service.
+        // Do not wait for the command. It fails in guests that do not have the context package.
         let exec = Request::post(
             format!("/1.0/instances/{}/exec", self.name),
             &json!({
@@ -103,7 +105,7 @@ impl Job<'_, '_> {
             }),
         );
         if let Err(error) = self.engine.client.begin(&exec.query("project", PROJECT)).await {
-            self.log.info(format_args!("cannot make the instance read its new context: {error}"));
+            self.log.info(format_args!("cannot trigger reconfiguration in the guest: {error}"));
         }
         Ok(())
     }

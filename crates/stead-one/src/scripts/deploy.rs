@@ -1,4 +1,4 @@
-//! `deploy`, and what other scripts need to start an instance.
+//! Implements `deploy`, and the steps that other scripts share for starting an instance.
 
 use super::{Call, Job, Parsed, Running, ScriptError, Words, Work, save};
 use crate::{
@@ -19,14 +19,13 @@ use stead_incus::{
 };
 use stead_os::PathContext;
 
-/// `deploy`: the VM is the document's.
+/// The `deploy` action. The instance name comes from the document, not from the arguments.
 #[derive(Debug)]
 struct Deploy {
-    /// This host, as OpenNebula calls it.
+    /// OpenNebula's name for this host.
     host: String,
 }
 
-/// Reads the arguments of [`Deploy`].
 pub(super) fn parse(words: &Words<'_>) -> Parsed {
     Ok(Box::new(Deploy { host: words.text(1).to_owned() }))
 }
@@ -46,7 +45,8 @@ impl Work for Deploy {
 }
 
 impl Job<'_, '_> {
-    /// Refuses a VM that a migration sent to another host, unless that host has nothing of it.
+    /// If an earlier migration sent the VM to another host, fails unless that host confirms that it does not have the
+    /// VM.
     fn require_not_sent(&mut self, vm: &Vm, here: &str) -> Result<(), ScriptError> {
         let Ok(directory) = self.place.vm(vm.id, vm.datastore) else { return Ok(()) };
         let Some((host, checkpoint)) = save::sent_to(&directory)? else { return Ok(()) };
@@ -57,7 +57,7 @@ impl Job<'_, '_> {
         Ok(())
     }
 
-    /// Creates and starts the instance of `vm`, and returns its name. `idmap` comes from a checkpoint.
+    /// Creates and starts the VM's instance, and returns its name. `idmap` is the ID map from a checkpoint, if any.
     pub(super) async fn deploy(
         &mut self,
         vm: &Vm,
@@ -79,13 +79,14 @@ impl Job<'_, '_> {
         if let Some(instance) = existing {
             if self.engine.is_here(&instance) && self.is_deployed(vm, &instance) {
                 self.log.info(
-                    "it already runs with this document: an earlier deploy finished, but its answer was lost",
+                    "the instance is already running with this document: an earlier deploy succeeded, but \
+                     OpenNebula did not receive its result",
                 );
                 return Ok(self.name.to_string());
             }
             self.vm_of(&instance)?;
             if instance.status == "Stopped" {
-                // Removing it also deletes its snapshots and saved state.
+                // Validate first, because removing the instance also deletes its snapshots and saved state.
                 self.check_deployable(vm, document).await?;
             }
             self.clear(&instance).await?;
@@ -106,8 +107,8 @@ impl Job<'_, '_> {
         Ok(self.name.to_string())
     }
 
-    /// Whether an earlier deploy of `vm` finished and nothing has changed since. OpenNebula does not know of it if
-    /// the script was killed before it answered.
+    /// Returns true if an earlier deploy of `vm` completed and the document is unchanged. OpenNebula repeats the deploy
+    /// if the script was killed before it printed its result.
     fn is_deployed(&self, vm: &Vm, instance: &Instance) -> bool {
         let kept = engine::kept_document(instance, &self.name).ok().flatten();
         instance.status == "Running"
@@ -115,49 +116,51 @@ impl Job<'_, '_> {
             && kept.is_some_and(|(kept, _)| kept == *vm)
     }
 
-    /// The VM that an earlier deploy created this instance for. Fails for any other instance.
+    /// Returns the VM that an earlier deploy created this instance for. Fails if the driver did not create the
+    /// instance.
     fn vm_of(&self, instance: &Instance) -> Result<Vm, ScriptError> {
         let kept = engine::kept_document(instance, &self.name).ok().flatten().map(|(vm, _)| vm);
         kept.filter(|vm| !vm.is_imported()).ok_or_else(|| ScriptError::Foreign(self.name.clone()))
     }
 
-    /// Removes the instance of an earlier deploy that was interrupted, or whose guest powered itself off.
+    /// Removes an instance that was left behind by an interrupted deploy or by a guest that powered itself off.
     pub(super) async fn clear(&mut self, instance: &Instance) -> Result<(), ScriptError> {
         let vm = self.vm_of(instance)?;
         if !self.engine.is_here(instance) {
             return self.clear_elsewhere(vm.id, &instance.location).await;
         }
         if instance.status != "Stopped" {
-            // A hidden one was being deployed when its script was killed.
+            // A running instance that is still marked busy is from a deploy that was killed.
             if Shown::of(&instance.config) != Shown::Busy {
                 return Err(ScriptError::Running(self.name.clone()));
             }
-            self.log.info("an earlier deploy was interrupted: its instance is created again");
+            self.log.info("an earlier deploy was interrupted; recreating the instance");
             self.engine.set_state(&self.name, StateAction::Kill).await?;
         }
         self.put_away(Some(&vm)).await
     }
 
-    /// As [`Self::clear`], for an instance that another member of the cluster holds. It must be stopped, and only
-    /// that member's host may remove it.
+    /// Like [`Self::remove_stale`], for an instance on another cluster member. The instance must be stopped, and that
+    /// member's host performs the removal.
     async fn clear_elsewhere(&mut self, vm: VmId, member: &str) -> Result<(), ScriptError> {
         self.stopped().await?;
         self.release_elsewhere(vm, member).await
     }
 
-    /// Moves a stopped, imported instance to this host's member. Its root filesystem is in the engine's pool.
+    /// Moves a stopped, imported instance to the local member. The engine can move it because its root filesystem is in
+    /// a storage pool.
     async fn fetch_imported(&mut self, instance: &Instance) -> Result<(), ScriptError> {
         self.stopped().await?;
         let here = self.engine.member.clone().unwrap_or_default();
         self.log
-            .info(format_args!("instance {} moves from member {} to {here}", self.name, instance.location));
+            .info(format_args!("moving instance {} from member {} to {here}", self.name, instance.location));
         let to = Move::to(here);
         let moved = self.engine.client.move_instance(PROJECT, self.name.as_str(), &to).await;
         moved.map_err(EngineError::from)?;
         Ok(())
     }
 
-    /// Creates the instance with all disks except root, and returns its storage pool.
+    /// Mounts all non-root disks and creates the instance. Returns its storage pool.
     async fn make(
         &mut self,
         vm: &Vm,
@@ -177,7 +180,7 @@ impl Job<'_, '_> {
                 facts.pci.insert(pci.address.clone(), found);
             }
         }
-        // Finds errors in the document before anything is changed.
+        // Build the specification once without mounting, to catch document errors before changing anything.
         for (disk, at) in self.others(vm) {
             facts.mountpoints.insert(disk, at);
         }
@@ -197,7 +200,7 @@ impl Job<'_, '_> {
         Ok(facts.pool)
     }
 
-    /// Gives a new instance its root filesystem and starts it.
+    /// Mounts the root filesystem of a new instance, then starts the instance and its console.
     async fn bring_up(&mut self, vm: &Vm, pool: &str, mapper: &mut Mapper<'_>) -> Result<(), ScriptError> {
         self.map_root(vm, mapper, pool)?;
         self.correct_idmap(pool).await?;
@@ -208,7 +211,8 @@ impl Job<'_, '_> {
         Ok(())
     }
 
-    /// Starts an instance. LXD 5.0 claims that it can shift owners, but cannot on newer kernels.
+    /// Starts a new instance. If the engine rejects idmapped mounts, retries without them: LXD 5.0 claims to support
+    /// them, but fails on newer kernels.
     async fn first_start(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         if !self.engine.shifts {
             self.give_all(vm).await?;
@@ -230,7 +234,8 @@ impl Job<'_, '_> {
         }
     }
 
-    /// The error of a start that failed. The engine itself reports no cause: that is in the instance's log.
+    /// Builds the error for a failed start. The engine's own error gives no cause, so it is taken from the instance's
+    /// log.
     async fn not_started(&mut self, source: EngineError) -> ScriptError {
         let lines = self.engine.start_errors(&self.name).await;
         let Some(cause) = lines.first().map(|line| cause(line).to_owned()) else { return source.into() };
@@ -240,9 +245,11 @@ impl Job<'_, '_> {
         ScriptError::NotStarted { name: self.name.clone(), cause, source: Box::new(source) }
     }
 
-    /// Removes the host's ends of interfaces that an earlier run of the VM left: the engine could not create them again.
+    /// Deletes host-side interfaces left over from an earlier run of the VM, which would prevent the engine from
+    /// creating them.
     pub(super) fn free_interfaces<'n>(&mut self, vm: &Vm, nics: impl IntoIterator<Item = &'n Nic>) {
-        // Only names that OpenNebula gives: a document could name any interface of the host.
+        // Only delete names that follow OpenNebula's pattern for this VM, because a document could name any host
+        // interface.
         let own = format!("one-{}-", vm.id);
         for target in nics.into_iter().filter_map(|n| n.target.as_deref()).filter(|t| t.starts_with(&own)) {
             if self.context.sys.join("class/net").join(target).exists()
@@ -255,7 +262,7 @@ impl Job<'_, '_> {
 
     async fn without_shift(&mut self, vm: &Vm, error: &EngineError) -> Result<(), ScriptError> {
         self.log.debug(error);
-        // Without the file the next start fails once more and is repeated, as this one.
+        // Ignore write errors. Without the marker, the next start just fails and retries like this one.
         let _ = std::fs::write(self.context.run.join(engine::UNSHIFTED), "");
         self.engine
             .change(&self.name, |_, devices| {
@@ -267,7 +274,7 @@ impl Job<'_, '_> {
         self.give_all(vm).await
     }
 
-    /// As [`Self::give`], for all disks but the root.
+    /// Applies [`Self::chown_disk`] to every non-root disk.
     async fn give_all(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         let others = vm.disks.iter().filter(|d| !d.is_swap() && vm.root != Some(d.id));
         for disk in others.map(|d| d.id).collect::<Vec<DiskId>>() {
@@ -276,40 +283,41 @@ impl Job<'_, '_> {
         Ok(())
     }
 
-    /// Makes root of the instance the owner of a disk's top directory, if the host's root owns it. Existing files
-    /// keep their owners, but a volatile disk becomes usable.
+    /// Changes the owner of a disk's top directory from the host's root to the instance's root. Existing files keep
+    /// their owners, but this is enough to make a volatile disk usable.
     pub(super) async fn give(&mut self, disk: DiskId) -> Result<(), ScriptError> {
         let at = self.place.mountpoint(&self.name, disk);
         let instance = self.instance().await?;
         let Some(root) = instance::host_root(&instance.config) else { return Ok(()) };
         self.log.info(format_args!(
-            "the engine cannot shift the owners of disk {disk}: the instance owns only its top directory"
+            "idmapped mounts are not available for disk {disk}: root in the instance owns only its top directory"
         ));
         if crate::disks::is_mounted(&at)
             && std::fs::metadata(&at).is_ok_and(|m| m.uid() == 0)
             && let Err(error) = std::os::unix::fs::chown(&at, Some(root), Some(root))
         {
-            self.log.error(format_args!("disk {disk}: {error}"));
+            self.log.error(format_args!("cannot change the owner of disk {disk}: {error}"));
         }
         Ok(())
     }
 
-    /// The mount points of all disks except root.
+    /// Returns the mount points of all non-root disks, including the context disk.
     pub(super) fn others(&self, vm: &Vm) -> Vec<(DiskId, PathBuf)> {
         let disks = vm.disks.iter().filter(|d| !d.is_swap() && vm.root != Some(d.id)).map(|d| d.id);
         let all = disks.chain(vm.context.iter().map(|c| c.disk));
         all.map(|id| (id, self.place.mountpoint(&self.name, id))).collect()
     }
 
-    /// Corrects the map of user ids that the engine assumes for the root filesystem, by the owner of its top directory. A
-    /// persistent image may come from another VM, and an image may have been replaced: the engine would shift the owners of
-    /// all files once too often, or not at all.
+    /// Corrects the ID map that the engine assumes for the root filesystem, based on the owner of its top directory.
+    ///
+    /// The saved map is wrong if a persistent image was last used by another VM, or if the image was replaced. The
+    /// engine would then shift the file owners twice or not at all.
     async fn correct_idmap(&mut self, pool: &str) -> Result<(), ScriptError> {
         let root = self.engine.rootfs(pool, &self.name);
-        let owner = std::fs::metadata(&root).at("look at", &root)?.uid();
+        let owner = std::fs::metadata(&root).at("stat", &root)?.uid();
         let instance = self.instance().await?;
         if let Some(map) = instance::idmap_of_files(&instance.config, owner) {
-            self.log.info(format_args!("the files of the root disk belong to user {owner} on the host"));
+            self.log.info(format_args!("correcting the ID map: the root disk is owned by host UID {owner}"));
             self.engine.patch(&self.name, &Config::from([(IDMAP_KEY.to_owned(), map)])).await?;
         }
         Ok(())
@@ -322,7 +330,7 @@ impl Job<'_, '_> {
         Ok(())
     }
 
-    /// Mounts the disks of an existing instance again, as after a reboot of its host.
+    /// Mounts any disks of an existing instance that are not mounted, for example after a host reboot.
     pub(super) fn map_again(&mut self, vm: &Vm, instance: &Instance) -> Result<(), ScriptError> {
         let mut mapper = self.mapper()?;
         let mounted = |path: &Path| crate::disks::is_mounted(path);
@@ -345,8 +353,8 @@ impl Job<'_, '_> {
         result
     }
 
-    /// Undoes a deploy that failed. An instance that it did not create belongs to somebody else. Errors are logged;
-    /// the script reports the error that made the deploy fail.
+    /// Rolls back a failed deploy. The instance is deleted only if this deploy `created` it. Errors are only logged, so
+    /// that the script reports the original failure.
     async fn unwind(&mut self, mapper: &mut Mapper<'_>, made: bool) {
         let mut errors: Vec<ScriptError> = Vec::new();
         let mut instance = None;
@@ -354,7 +362,7 @@ impl Job<'_, '_> {
             console::end(self.place, &self.name);
             match self.find().await {
                 Ok(found) => instance = found.filter(|i| self.engine.is_here(i)),
-                // It may be running, so its disks stay mounted.
+                // The instance may be running, so leave its disks mounted.
                 Err(error) => return self.log.error(stead_os::chain(&error)),
             }
         }
@@ -372,7 +380,7 @@ impl Job<'_, '_> {
         self.remove_directory();
     }
 
-    /// Starts the console that the document asks for, for a running instance.
+    /// Starts the console of a running instance, if the document configures one.
     pub(super) fn start_console(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         if let Some(graphics) = &vm.graphics {
             let notes = console::start(self.context, self.place, self.rc, self.engine, &self.name, graphics)?;
@@ -384,7 +392,7 @@ impl Job<'_, '_> {
     }
 }
 
-/// The message in a line of LXC's log: `lxc NAME TIME ERROR start - FILE:FUNCTION:LINE - MESSAGE`.
+/// Extracts the message from an LXC log line of the form `lxc NAME TIME ERROR start - FILE:FUNCTION:LINE - MESSAGE`.
 fn cause(line: &str) -> &str {
     line.splitn(3, " - ").nth(2).unwrap_or(line)
 }

@@ -1,4 +1,4 @@
-//! Why a script fails.
+//! The error type shared by all driver scripts.
 
 use super::words::CallError;
 use crate::{
@@ -13,173 +13,134 @@ use crate::{
 use std::{io, path::PathBuf};
 use stead_os::PathError;
 
-/// A script failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ScriptError {
-    /// Called wrongly.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// No document on stdin.
     #[error(transparent)]
     Payload(#[from] PayloadError),
-    /// An unusable document.
     #[error(transparent)]
     Document(#[from] DocumentError),
-    /// A value of it.
     #[error(transparent)]
     Value(#[from] IdError),
-    /// An unusable configuration.
     #[error(transparent)]
     Lxdrc(#[from] LxdrcError),
-    /// An impossible instance.
     #[error(transparent)]
     Instance(#[from] InstanceError),
-    /// The disks.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// The engine.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The call and its document speak of different VMs.
+    /// The arguments and the document refer to different VMs.
     #[error("the script was called for {called}, but its document describes {document}")]
     OtherVm {
-        /// By the arguments.
+        /// The VM that the arguments name.
         called: String,
-        /// By the document.
+        /// The VM that the document describes.
         document: String,
     },
-    /// An instance with this name is running.
     #[error("instance {0} is already running")]
     Running(InstanceName),
-    /// An instance with this name exists that OpenNebula did not create.
-    #[error("there is already an instance {0}, which OpenNebula did not create")]
+    #[error("instance {0} already exists and was not created by OpenNebula")]
     Foreign(InstanceName),
-    /// The engine could not start it.
-    #[error("instance {name} did not start: {cause}")]
+    #[error("instance {name} failed to start: {cause}")]
     NotStarted {
-        /// Which.
         name: InstanceName,
-        /// The first error in its log.
+        /// The first error in the instance's LXC log.
         cause: String,
-        /// What the engine reported.
         #[source]
         source: Box<EngineError>,
     },
-    /// A script that another host called could not get the VM's lock in time.
-    #[error("another script is working on instance {0} on this host")]
+    /// A script called by another host timed out waiting for the VM's lock.
+    #[error("instance {0} is locked by another driver script on this host")]
     AtWork(InstanceName),
-    /// No such instance on this host.
-    #[error("there is no instance {0} on this host")]
+    #[error("instance {0} not found on this host")]
     Absent(InstanceName),
-    /// An action that needs OpenNebula's disks, for an instance that has none.
+    /// The action requires disks that OpenNebula manages, and an imported instance has none.
     #[error(
-        "{action} is not possible for instance {name}, which was imported: its disks are not in OpenNebula"
+        "{action} is not supported for imported instance {name}, because OpenNebula does not manage its disks"
     )]
     Imported {
-        /// What was asked.
         action: &'static str,
-        /// For whom.
         name: InstanceName,
     },
-    /// An action that stops the instance, which would delete it.
     #[error(
-        "{action} is not possible for instance {name}, which is ephemeral: the engine deletes it when it stops"
+        "{action} is not supported for ephemeral instance {name}, because the engine deletes it when it stops"
     )]
     Ephemeral {
-        /// The requested action.
         action: &'static str,
-        /// The instance.
         name: InstanceName,
     },
-    /// The document names no device of this kind.
-    #[error("the document has no {0}")]
+    /// The document does not contain the device that the script operates on.
+    #[error("the VM document has no {0}")]
     NoDevice(String),
-    /// A file of the driver's own.
+    /// An I/O error on one of the driver's state files.
     #[error(transparent)]
     File(#[from] PathError),
-    /// No runtime.
     #[error("cannot start the async runtime")]
     Runtime(#[source] io::Error),
-    /// A file outside of the datastores.
-    #[error("{} is not in {}", .path.display(), .datastores.display())]
+    #[error("{} is outside the datastore directory {}", .path.display(), .datastores.display())]
     OutsideDatastores {
-        /// Which.
         path: PathBuf,
-        /// Where it should be.
         datastores: PathBuf,
     },
-    /// What `save` wrote is not what `restore` got.
-    #[error("{} was not written by save", .0.display())]
+    #[error("{} is not a checkpoint written by this driver", .0.display())]
     Checkpoint(PathBuf),
-    /// A newer release wrote the checkpoint.
+    /// The checkpoint was written by a newer release.
     #[error(transparent)]
     Newer(#[from] stead_model::format::NewerFormat),
-    /// A VM with snapshots cannot be migrated.
-    #[error("instance {0} has snapshots, which cannot move with it: delete them first")]
+    #[error("cannot migrate instance {0} because it has snapshots: delete them first")]
     Snapshots(InstanceName),
-    /// The other host refused.
-    #[error("host {host} could not take over the VM: {said}")]
+    /// A script on the other host failed, or the host could not be reached.
+    #[error("migration failed on host {host}: {said}")]
     Elsewhere {
-        /// Which.
         host: String,
-        /// What it said.
         said: String,
     },
-    /// The other host is not ready for the VM, which keeps running here.
-    #[error("host {host} is not ready to take over the VM, which keeps running here: {said}")]
+    /// The destination failed its pre-migration check.
+    #[error("host {host} is not ready for the migration, so the VM is still running on this host: {said}")]
     NotReady {
-        /// Which.
         host: String,
-        /// What it said.
         said: String,
     },
-    /// It runs on another member of the engine's cluster.
     #[error(
-        "instance {name} is {status} on member {member} of the engine's cluster, not on this host: stop it there before it \
-         is deployed or terminated here"
+        "instance {name} is {status} on cluster member {member}: stop it on that member before deploying \
+         or terminating it on this host"
     )]
     RunsElsewhere {
-        /// Which.
         name: InstanceName,
-        /// The member that holds it.
         member: String,
-        /// Its status there: `running`.
+        /// The instance's status in lower case, such as `running`.
         status: String,
     },
-    /// It is stopped on another member of the engine's cluster, whose host does not release it.
+    /// The instance is stopped on another member, and that member's host did not remove it.
     #[error(
-        "instance {name} is stopped on member {member} of the engine's cluster, where its disks may still be mounted, and \
-         that host does not release it ({said}): run this there as root, which deletes the instance and its snapshots but not its disks: {command}"
+        "instance {name} is stopped on cluster member {member}, where its disks may still be mounted, and \
+         releasing it there failed ({said}). To delete the instance and its snapshots but keep its disks, \
+         run this as root on that member: {command}"
     )]
     NotReleased {
-        /// Which.
         name: InstanceName,
-        /// The member that holds it.
         member: String,
-        /// What the host said.
         said: String,
-        /// What releases it.
+        /// The command that releases the instance manually.
         command: String,
     },
-    /// Another host may run the VM, which was sent there.
+    /// An earlier migration sent the VM to another host, which may be running it.
     #[error(
-        "instance {name} was sent to host {host}, which may run it, so it is not started here ({said}): when that host \
-         answers, try again; if it is certain that the VM does not run there, remove {} first", .checkpoint.display()
+        "cannot start instance {name}: it was migrated to host {host} and may be running there ({said}). \
+         Try again when that host is reachable or, if you are certain that the VM is not running there, \
+         remove {} first", .checkpoint.display()
     )]
     Sent {
-        /// Which.
         name: InstanceName,
-        /// The host it was sent to.
         host: String,
-        /// What the host said.
         said: String,
-        /// What tells where it was sent.
+        /// The checkpoint file that records the destination.
         checkpoint: PathBuf,
     },
-    /// Refused for another reason.
     #[error("{0}")]
     Refused(String),
-    /// The console.
     #[error(transparent)]
     Console(#[from] crate::console::ConsoleError),
 }

@@ -1,4 +1,4 @@
-//! Attaching and detaching of disks and network interfaces.
+//! Implements hotplug of disks and NICs.
 
 use super::{Job, Parsed, ScriptError, Words, nothing, on};
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
 };
 use stead_incus::{Dialect, types::Config};
 
-/// `attach_disk`: for the disk in the document that has ATTACH=YES.
+/// Parses the arguments of `attach_disk`, which attaches the disk marked ATTACH=YES in the document.
 pub(super) fn attach_disk(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, (), async |job, ()| {
         let (vm, document) = job.document()?;
@@ -18,7 +18,7 @@ pub(super) fn attach_disk(words: &Words<'_>) -> Parsed {
     })
 }
 
-/// `detach_disk`: as [`attach_disk`].
+/// Parses the arguments of `detach_disk`, which detaches the disk marked ATTACH=YES in the document.
 pub(super) fn detach_disk(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, (), async |job, ()| {
         let (vm, _) = job.document()?;
@@ -26,7 +26,7 @@ pub(super) fn detach_disk(words: &Words<'_>) -> Parsed {
     })
 }
 
-/// `attach_nic`: for the interface in the document with this MAC.
+/// Parses the arguments of `attach_nic`, which attaches the NIC with the given MAC address.
 pub(super) fn attach_nic(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, words.text(1).to_owned(), async |job, mac| {
         let (vm, document) = job.document()?;
@@ -34,7 +34,7 @@ pub(super) fn attach_nic(words: &Words<'_>) -> Parsed {
     })
 }
 
-/// `detach_nic`: as [`attach_nic`].
+/// Parses the arguments of `detach_nic`, which detaches the NIC with the given MAC address.
 pub(super) fn detach_nic(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, words.text(1).to_owned(), async |job, mac| {
         let (vm, _) = job.document()?;
@@ -53,13 +53,14 @@ impl Job<'_, '_> {
     pub(super) async fn attach_disk(&mut self, vm: &Vm, document: &str) -> Result<(), ScriptError> {
         let disk = self.hotplugged(vm, "attaching a disk")?;
         if disk.is_swap() {
-            self.log.info(format_args!("disk {} is swap, which a container cannot use: skipped", disk.id));
+            self.log.info(format_args!("skipping swap disk {}: containers cannot use swap disks", disk.id));
             return Ok(());
         }
         let instance = self.instance().await?;
         let at = self.place.mountpoint(&self.name, disk.id);
         if instance.devices.contains_key(&instance::disk_name(disk.id)) && is_mounted(&at) {
-            // Mounted again it would vanish from the instance: the engine passes it on only with a new device.
+            // Do not remount it. The instance would lose the disk, because the engine propagates a mount only when a
+            // device is added.
             self.log.info(format_args!("disk {} is already attached", disk.id));
             return Ok(());
         }
@@ -69,14 +70,13 @@ impl Job<'_, '_> {
         let mut facts = Facts::default();
         facts.mountpoints.insert(disk.id, at);
         facts.mapped(disk.id, &mapped, self.engine.shifts);
-        // LXD 5.0 cannot shift the owners of nested mounts while the instance runs, and after the attempt cannot attach
-        // the disk at all.
+        // LXD 5.0 cannot hotplug nested idmapped mounts, and after a failed attempt it cannot attach the disk at all.
         let one_only = self.engine.client.dialect() == Dialect::Lxd && instance.status == "Running";
         if one_only {
             facts.nested.remove(&disk.id);
         }
         let mut device = instance::disk_device(disk, &facts, privileged).unwrap_or_default();
-        // The kept document tells the next start which disks there are.
+        // Update the stored document, which the next start reads to find the disks.
         let kept = instance::encode(document);
         if !self.engine.shifts {
             self.give(disk.id).await?;
@@ -95,10 +95,10 @@ impl Job<'_, '_> {
             mapper.unmap(disk.id)?;
             return Err(error.into());
         }
-        // The engines add only one filesystem to a running instance, `recursive` or not.
+        // The engines hotplug only the top filesystem, even with `recursive`.
         if !mapped.inside.is_empty() {
             self.log.info(format_args!(
-                "disk {}: its other partitions are visible in the instance from its next {} on",
+                "disk {}: its other partitions will appear in the instance after the next {}",
                 disk.id,
                 if one_only { "deploy" } else { "start" },
             ));
@@ -132,7 +132,8 @@ impl Job<'_, '_> {
                 }
             })
             .await?;
-        // Who came meanwhile; once they are gone, the script does the rest.
+        // Check again, because a process may have opened a file in the meantime. Rerunning the script later finishes
+        // the detach.
         require_idle(&at)?;
         self.mapper()?.unmap(disk.id)?;
         Ok(())
@@ -144,7 +145,7 @@ impl Job<'_, '_> {
         if !self.instance().await?.devices.contains_key(&nic.name()) {
             self.free_interfaces(vm, [nic]);
         }
-        // The kept document tells which ports are removed when the instance stops.
+        // Update the stored document, which determines the ports to remove when the instance stops.
         let kept = (!vm.is_imported()).then(|| instance::encode(document));
         self.engine
             .change(&self.name, |config, devices| {
@@ -179,7 +180,7 @@ impl Job<'_, '_> {
         Ok(())
     }
 
-    /// Removes the Open vSwitch port, which outlives its interface.
+    /// Removes the NIC's Open vSwitch port, if any. Open vSwitch keeps the port after the interface is deleted.
     pub(super) fn drop_port(&mut self, nic: &Nic) {
         let (true, Some(bridge), Some(target)) = (nic.open_vswitch, &nic.bridge, &nic.target) else { return };
         if let Err(error) = program("ovs-vsctl").args(["--if-exists", "del-port", bridge, target]).run() {
@@ -190,10 +191,10 @@ impl Job<'_, '_> {
 
 fn nic_of<'v>(vm: &'v Vm, mac: &str) -> Result<&'v Nic, ScriptError> {
     let found = vm.nics.iter().find(|n| n.mac.as_ref().is_some_and(|m| m.eq_ignore_ascii_case(mac)));
-    found.ok_or_else(|| ScriptError::NoDevice(format!("NIC with the MAC {mac:.40}")))
+    found.ok_or_else(|| ScriptError::NoDevice(format!("NIC with MAC address {mac:.40}")))
 }
 
-/// The document without one of its devices; `None` if it does not have it.
+/// Returns the document's XML with one device removed, or `None` if the document does not contain that device.
 fn forget(document: &str, device: &str, number: &str, id: &str) -> Option<String> {
     let tree = roxmltree::Document::parse(document).ok()?;
     let is_it = |c: roxmltree::Node<'_, '_>| c.has_tag_name(number) && c.text().map(str::trim) == Some(id);

@@ -1,6 +1,6 @@
-//! One script at a time works on a VM: each instance has a file, which is locked meanwhile.
+//! Per-instance lock files, which ensure that only one script at a time changes a VM.
 //!
-//! Monitoring reads the same files: what an instance is in the middle of a script is no state of its VM.
+//! Monitoring also checks these locks, so that it does not report an instance's transient state during a script.
 
 use super::ScriptError;
 use crate::ids::InstanceName;
@@ -18,15 +18,14 @@ use std::{
 };
 use stead_os::{PathContext, PathError};
 
-/// Below `/run/stead-one`.
+/// The lock directory, relative to `/run/stead-one`.
 const LOCKS: &str = "locks";
-/// Pause between two attempts.
 const GLANCE: Duration = Duration::from_millis(50);
 
-/// Locks an instance until the file is closed; with `patience`, waits no longer than that.
+/// Locks an instance until the returned file is closed. Without a `timeout`, waits indefinitely.
 ///
 /// # Errors
-/// [`ScriptError::AtWork`]; the file cannot be made.
+/// Fails if the timeout expires or the lock file cannot be created.
 pub(super) fn lock(run: &Path, name: &InstanceName, patience: Option<Duration>) -> Result<File, ScriptError> {
     let (file, path) = open(run, name)?;
     match patience {
@@ -44,27 +43,26 @@ pub(super) fn lock(run: &Path, name: &InstanceName, patience: Option<Duration>) 
             }
         }
     }
-    // Tells monitoring that the lock was taken, even if it is free again at the next look.
+    // Update the mtime so that monitoring notices the lock even if it is released between two polls.
     file.set_modified(SystemTime::now()).at("write", path)?;
     Ok(file)
 }
 
 fn open(run: &Path, name: &InstanceName) -> Result<(File, PathBuf), PathError> {
     let directory = run.join(LOCKS);
-    fs::create_dir_all(&directory).at("make", &directory)?;
-    // What is mounted below is nobody else's to see.
-    fs::set_permissions(run, fs::Permissions::from_mode(0o711)).at("protect", run)?;
+    fs::create_dir_all(&directory).at("create", &directory)?;
+    // Disks are mounted under this directory, so other users must not be able to list it.
+    fs::set_permissions(run, fs::Permissions::from_mode(0o711)).at("set permissions on", run)?;
     let path = directory.join(name.as_str());
     let file = File::options().write(true).create(true).truncate(false).open(&path);
     Ok((file.at("open", &path)?, path))
 }
 
-/// All locks at one moment: whether a script holds them, and when one took them last.
+/// A snapshot of all instance locks: whether each is held, and when it was last acquired.
 #[derive(Debug)]
 pub(crate) struct Locks(BTreeMap<String, (bool, Option<SystemTime>)>);
 
 impl Locks {
-    /// Looks at them.
     pub(crate) fn look(run: &Path) -> Self {
         let files = fs::read_dir(run.join(LOCKS)).into_iter().flatten().flatten();
         let state = |entry: &fs::DirEntry| {
@@ -74,7 +72,7 @@ impl Locks {
         };
         Self(files.map(|e| (e.file_name().to_string_lossy().into_owned(), state(&e))).collect())
     }
-    /// The instances that a script has worked on at any time since this look.
+    /// Returns the instances that have been locked at any time since this snapshot.
     pub(crate) fn at_work_since(&self, run: &Path) -> BTreeSet<String> {
         let now = Self::look(run).0.into_iter();
         let worked = now.filter(|(name, lock)| lock.0 || self.0.get(name) != Some(lock));

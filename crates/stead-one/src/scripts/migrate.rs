@@ -1,8 +1,8 @@
-//! `migrate`: to another host with the same datastores, or to another member of the cluster.
+//! Implements `migrate`, which moves a VM to another host.
 //!
-//! The disks belong to OpenNebula and are not copied: the instance is saved here and restored on the other host by
-//! that host's own `restore` script, which is called over ssh. The root filesystem of an imported instance is in the
-//! engine's pool, so the engine moves it, within its cluster.
+//! Both hosts share OpenNebula's datastores, so disks are not copied. The instance is saved on this host, and the
+//! destination's `restore` script is then run over SSH. An imported instance has its root filesystem in a storage pool,
+//! so the engine moves it instead, which works only within a cluster.
 
 use super::{
     Call, Job, Parsed, Running, ScriptError, Words, Work, nothing, on,
@@ -21,12 +21,11 @@ use stead_incus::{
     requests::instances::{Move, StateAction},
 };
 
-/// How often the other host is asked to restore a VM while the connection to it breaks.
+/// How many times to try `restore` on the destination if the SSH connection fails.
 const HAND_OVER_TRIES: u32 = 3;
-/// Pause between two attempts.
 const HAND_OVER_PAUSE: Duration = Duration::from_secs(2);
 
-/// `migrate`.
+/// Parses the arguments of `migrate`.
 pub(super) fn parse(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, words.read(1)?, async |job, destination| {
         let (vm, document) = job.document()?;
@@ -34,7 +33,7 @@ pub(super) fn parse(words: &Words<'_>) -> Parsed {
     })
 }
 
-/// `migrate_local`: runs on the frontend, which has no engine, and calls `migrate` on the VM's host.
+/// The `migrate_local` action. It runs on the frontend, which has no engine, and calls `migrate` on the VM's host.
 #[derive(Debug)]
 struct MigrateLocal {
     name: InstanceName,
@@ -42,7 +41,6 @@ struct MigrateLocal {
     from: HostName,
 }
 
-/// Reads the arguments of [`MigrateLocal`].
 pub(super) fn parse_local(words: &Words<'_>) -> Parsed {
     Ok(Box::new(MigrateLocal { name: words.instance(0)?, destination: words.read(1)?, from: words.read(2)? }))
 }
@@ -82,17 +80,18 @@ impl Job<'_, '_> {
         self.save(&checkpoint, Purpose::Move(destination)).await?;
         let taken = self.hand_over(vm, document, destination, &checkpoint).await;
         if taken.is_err() {
-            // If it also ran there, both hosts would write to its disks.
+            // Restart locally only if the VM is not running on the destination. Otherwise both hosts would write to its
+            // disks.
             self.require_free_of(vm.id, destination, &checkpoint)?;
-            self.log.error(format_args!("{destination} did not take over the VM; it is started here again"));
+            self.log.error(format_args!("migration to {destination} failed; restarting the VM on this host"));
             self.restore(&checkpoint, vm.clone(), document.to_owned()).await?;
         }
         let _ = std::fs::remove_file(&checkpoint);
         taken
     }
 
-    /// Has the other host restore the VM. A connection that breaks says nothing of that: asked again, the host finds that it
-    /// runs, or starts it.
+    /// Runs `restore` on the destination. After a broken connection the outcome is unknown, so the call is retried.
+    /// That is safe because `restore` succeeds if the VM is already running.
     async fn hand_over(
         &self,
         vm: &Vm,
@@ -116,8 +115,8 @@ impl Job<'_, '_> {
         }
     }
 
-    /// Checks, before anything is stopped, that the other host can be reached and has the driver, an engine and the
-    /// VM's disks.
+    /// Checks that the destination is reachable and has the driver, an engine and the VM's disks. This runs before the
+    /// VM is stopped.
     fn is_ready(&self, destination: &HostName, vm: &Vm, document: &str) -> Result<(), ScriptError> {
         let host = destination.to_string();
         let words = [self.name.to_string(), host.clone(), vm.id.to_string(), host.clone()];
@@ -127,8 +126,8 @@ impl Job<'_, '_> {
             Peer::Unreachable(said) => {
                 let user = self.context.user.as_deref().unwrap_or("root");
                 let said = format!(
-                    "{said}; ssh from this host to it, as {user}, needs the agent that OpenNebula forwards for migrate \
-                     (5.12 and later), or a key"
+                    "{said}; migration requires SSH access to the destination as {user}, through either \
+                     the agent that OpenNebula forwards (5.12 and later) or a key"
                 );
                 Err(ScriptError::NotReady { host, said })
             }
@@ -137,9 +136,9 @@ impl Job<'_, '_> {
 
     async fn move_imported(&mut self, destination: &HostName) -> Result<(), ScriptError> {
         let refused =
-            |why: &str| ScriptError::Refused(format!("instance {} cannot be migrated: {why}", self.name));
+            |why: &str| ScriptError::Refused(format!("cannot migrate instance {}: {why}", self.name));
         if self.engine.member.is_none() {
-            return Err(refused("it was imported, and its engine is not clustered"));
+            return Err(refused("an imported instance can only move within a cluster, and this engine is not clustered"));
         }
         let client = &self.engine.client;
         let members = client.members().await.map_err(EngineError::from)?;
@@ -149,7 +148,7 @@ impl Job<'_, '_> {
             .find(|m| m.server_name == destination.as_str())
             .or_else(|| members.iter().find(|m| short(&m.server_name) == short(destination.as_str())))
             .map(|m| m.server_name.clone())
-            .ok_or_else(|| refused(&format!("{destination} is not a member of its cluster")))?;
+            .ok_or_else(|| refused(&format!("{destination} is not a member of the engine's cluster")))?;
         let instance = self.instance().await?;
         self.require_persistent(&instance, "migrating")?;
         let running = instance.status == "Running";

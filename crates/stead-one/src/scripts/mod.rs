@@ -1,9 +1,8 @@
-//! The scripts that `one_vmm_exec` calls: a script is one function in a file here, and one row of [`SCRIPTS`].
+//! The driver scripts that `one_vmm_exec` calls. Each script is one function in a submodule and one row in [`SCRIPTS`].
 //!
-//! Owns the table, which determines what is installed, what `stead one` offers and what is read from stdin, and runs
-//! a call to its answer. Each file owns the sequence of its steps on this host, and what is undone after a failure.
-//! Does not own the mapping to instances ([`crate::instance`]), mounting disks ([`crate::disks`]) or requests to the
-//! engine ([`crate::engine`]).
+//! That table determines which files are installed, what `stead one run` accepts, and how each script uses stdin. Each
+//! submodule defines the order of its script's steps and how a failure is rolled back. The steps themselves are
+//! implemented in [`crate::instance`], [`crate::disks`] and [`crate::engine`].
 
 mod call;
 mod context_disk;
@@ -44,39 +43,38 @@ use std::{
     time::Duration,
 };
 
-/// How long a script that another host calls waits for the lock of its VM. The caller holds the VM's lock on its own
-/// host: without a limit, two hosts that call each other would wait for ever.
+/// The lock timeout for scripts that another host calls. The caller holds the VM's lock on its own host, so two hosts
+/// calling each other would deadlock without a timeout.
 const PEER_PATIENCE: Duration = Duration::from_secs(30);
 
 /// How a script uses standard input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stdin {
-    /// Leaves it alone. 5.8 sends these scripts nothing, and reading would swallow the commands that come down the same
-    /// ssh connection.
+    /// Does not read stdin. OpenNebula 5.8 sends these scripts no input, so reading would consume later commands on the
+    /// same SSH connection.
     Ignored,
-    /// Reads the VM's document from it.
+    /// Parses the VM document from stdin.
     Document,
-    /// Passes it on unchanged.
+    /// Reads the document and forwards it to another host without parsing it.
     Passed,
 }
 
-/// A script of `vmm/<driver>`.
+/// A script in `vmm/<driver>`.
 #[derive(Debug, Clone, Copy)]
 pub struct Script {
-    /// Its file's name.
+    /// The script's file name.
     pub name: &'static str,
-    /// What it does.
+    /// A one-line description for `--help`.
     pub about: &'static str,
-    /// Its arguments before `<vmid> <host>`.
+    /// The names of the arguments that precede `<vmid> <host>`.
     pub arguments: &'static [&'static str],
-    /// What it does with stdin.
     pub stdin: Stdin,
-    /// Whether it runs on the frontend, where nothing is mounted, instead of on the VM's host as root.
+    /// True if the script runs on the frontend. Other scripts run as root on the VM's host.
     pub on_frontend: bool,
-    /// Whether the scripts of other hosts call it, instead of OpenNebula.
+    /// True if the script is called by the driver on other hosts, not by OpenNebula.
     pub by_hosts: bool,
     parse: fn(&Words<'_>) -> Parsed,
-    /// Its action without arguments, or with only `-t`.
+    /// The action to run if there are no arguments, or only `-t`.
     all: Option<fn(bool) -> Box<dyn Work>>,
 }
 
@@ -103,12 +101,12 @@ impl Script {
         self
     }
 
-    /// The script with this name.
+    /// Looks up a script by name.
     pub fn find(name: &str) -> Option<&'static Self> {
         SCRIPTS.iter().find(|s| s.name == name)
     }
 
-    /// Reads arguments, without the script's own name.
+    /// Parses the script's arguments, which exclude its own name.
     fn read(&self, arguments: &[&str]) -> Result<(Option<crate::ids::VmId>, Box<dyn Work>), CallError> {
         if let Some(all) = self.all
             && matches!(arguments, [] | ["-t"])
@@ -119,10 +117,7 @@ impl Script {
         Ok((Some(words.vm()?), (self.parse)(&words)?))
     }
 
-    /// Checks arguments for this script; returns a description of their meaning.
-    ///
-    /// # Errors
-    /// [`CallError`].
+    /// Validates the arguments and returns a description of the action that they select.
     pub fn describe(&self, arguments: &[&str]) -> Result<String, CallError> {
         self.read(arguments).map(|(vm, work)| match vm {
             Some(vm) => format!("{} of VM {vm}: {work:?}", self.name),
@@ -131,55 +126,55 @@ impl Script {
     }
 }
 
-/// Every script: the files that are installed, in the order of OpenNebula's documentation.
+/// All driver scripts, in the order of OpenNebula's documentation.
 pub const SCRIPTS: &[Script] = &[
     Script::new(
         "deploy",
-        "create the instance and start it",
+        "Create and start an instance",
         &["deployment file", "host"],
         Stdin::Document,
         deploy::parse,
     ),
     Script::new(
         "shutdown",
-        "shut it down and free its resources on the host",
+        "Shut down an instance and free its host resources",
         &["deploy id", "host"],
         Stdin::Ignored,
         |w| stop::parse(w, false),
     ),
-    Script::new("cancel", "as shutdown, but by force", &["deploy id", "host"], Stdin::Ignored, |w| {
+    Script::new("cancel", "Force-stop an instance and free its host resources", &["deploy id", "host"], Stdin::Ignored, |w| {
         stop::parse(w, true)
     }),
-    Script::new("reboot", "restart it cleanly", &["deploy id", "host"], Stdin::Ignored, |w| {
+    Script::new("reboot", "Restart an instance cleanly", &["deploy id", "host"], Stdin::Ignored, |w| {
         restart::parse(w, false)
     }),
-    Script::new("reset", "as reboot, but by force", &["deploy id", "host"], Stdin::Ignored, |w| {
+    Script::new("reset", "Force-restart an instance", &["deploy id", "host"], Stdin::Ignored, |w| {
         restart::parse(w, true)
     }),
     Script::new(
         "save",
-        "stop it and keep its state",
+        "Stop an instance and write a checkpoint",
         &["deploy id", "checkpoint file", "host"],
         Stdin::Ignored,
         save::save,
     ),
     Script::new(
         "restore",
-        "start it from what save wrote",
+        "Start an instance from a checkpoint",
         &["checkpoint file", "host", "deploy id"],
         Stdin::Document,
         save::restore,
     ),
     Script::new(
         "migrate",
-        "move it to another host",
+        "Move an instance to another host",
         &["deploy id", "destination host", "host"],
         Stdin::Document,
         migrate::parse,
     ),
     Script::new(
         "migrate_local",
-        "as migrate, called on the frontend",
+        "Run migrate on the VM's host (called on the frontend)",
         &["deploy id", "destination host", "host"],
         Stdin::Passed,
         migrate::parse_local,
@@ -187,7 +182,7 @@ pub const SCRIPTS: &[Script] = &[
     .on_frontend(),
     Script::new(
         "ready",
-        "check whether this host can take it over (called by other hosts)",
+        "Check that this host can receive a migration (called by other hosts)",
         &["deploy id", "host"],
         Stdin::Document,
         peer::ready,
@@ -195,7 +190,7 @@ pub const SCRIPTS: &[Script] = &[
     .by_hosts(),
     Script::new(
         "release",
-        "remove a stopped one that another host takes over (called by that host)",
+        "Remove a stopped instance so that another host can deploy it (called by that host)",
         &["deploy id", "member", "host"],
         Stdin::Ignored,
         peer::release,
@@ -203,78 +198,78 @@ pub const SCRIPTS: &[Script] = &[
     .by_hosts(),
     Script::new(
         "attach_disk",
-        "add a disk",
+        "Hotplug a disk",
         &["deploy id", "path", "target", "index", "document"],
         Stdin::Document,
         hotplug::attach_disk,
     ),
     Script::new(
         "detach_disk",
-        "remove a disk",
+        "Hot-unplug a disk",
         &["deploy id", "path", "target", "index"],
         Stdin::Document,
         hotplug::detach_disk,
     ),
     Script::new(
         "attach_nic",
-        "add a network interface",
+        "Hotplug a network interface",
         &["deploy id", "MAC", "bridge", "model", "VN_MAD", "target"],
         Stdin::Document,
         hotplug::attach_nic,
     ),
     Script::new(
         "detach_nic",
-        "remove a network interface",
+        "Hot-unplug a network interface",
         &["deploy id", "MAC"],
         Stdin::Document,
         hotplug::detach_nic,
     ),
     Script::new(
         "prereconfigure",
-        "remove the context disk before OpenNebula replaces it",
+        "Detach the context disk before OpenNebula replaces it",
         &["deploy id", "context target"],
         Stdin::Document,
         context_disk::drop,
     ),
     Script::new(
         "reconfigure",
-        "add the new context disk",
+        "Attach the new context disk",
         &["deploy id", "context target", "context path"],
         Stdin::Document,
         context_disk::put,
     ),
     Script::new(
         "snapshot_create",
-        "make a snapshot",
+        "Create a snapshot",
         &["deploy id", "snapshot id"],
         Stdin::Ignored,
         snapshot::create,
     ),
     Script::new(
         "snapshot_revert",
-        "revert to a snapshot",
+        "Revert to a snapshot",
         &["deploy id", "snapshot name"],
         Stdin::Ignored,
         snapshot::revert,
     ),
     Script::new(
         "snapshot_delete",
-        "delete a snapshot",
+        "Delete a snapshot",
         &["deploy id", "snapshot name"],
         Stdin::Ignored,
         snapshot::delete,
     ),
     Script::new(
         "resize_disk",
-        "grow a disk",
+        "Grow a disk and its filesystem",
         &["deploy id", "disk id", "size in MB", "document", "host"],
         Stdin::Document,
         resize::resize_disk,
     ),
-    Script::new("resize", "change CPU and memory", &["deploy id"], Stdin::Document, resize::resize),
+    Script::new("resize", "Change the CPU and memory limits", &["deploy id"], Stdin::Document, resize::resize),
     Script::new(
         "poll",
-        "print states and usage (5.8, 5.10)",
+        "Report instance states and usage (OpenNebula 5.8 and 5.10)",
         &["deploy id", "host"],
         Stdin::Ignored,
         poll::parse,
@@ -282,25 +277,24 @@ pub const SCRIPTS: &[Script] = &[
     .or_all(poll::all),
 ];
 
-/// The answer of a script: its output, often empty.
+/// A script's result. On success it holds the text for stdout, which is often empty.
 type Answer = Result<String, ScriptError>;
-/// A running script.
 type Running<'c> = Pin<Box<dyn Future<Output = Answer> + 'c>>;
-/// Parsed arguments.
+/// The result of parsing a script's arguments.
 type Parsed = Result<Box<dyn Work>, CallError>;
 
-/// A script with parsed arguments. Most are made by [`on`]; a type of its own has what does not begin with an instance.
+/// A script whose arguments have been parsed. Most scripts build one with [`local_action`]. A script needs its own type
+/// only if it does not start by locking the instance named in its arguments.
 trait Work: fmt::Debug {
-    /// Runs it.
     fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> Running<'c>;
 }
 
-/// A script that works on one instance; `asked` has its other arguments.
+/// An action on one instance. `args` holds the script's remaining arguments.
 struct OnInstance<A, W> {
     name: InstanceName,
     asked: A,
     work: W,
-    /// Whether another member of the engine's cluster may hold the instance.
+    /// True if the action also handles an instance on another cluster member.
     wherever: bool,
 }
 
@@ -324,7 +318,7 @@ where
     }
 }
 
-/// A script for an instance of this host.
+/// Builds an action that requires its instance to be on this host.
 fn on<A, W>(name: InstanceName, asked: A, work: W) -> Parsed
 where
     A: fmt::Debug + 'static,
@@ -333,7 +327,7 @@ where
     Ok(Box::new(OnInstance { name, asked, work, wherever: false }))
 }
 
-/// As [`on`], for a script that itself asks which member of the engine's cluster holds the instance.
+/// Builds an action whose instance may be on any cluster member. The action must check the location itself.
 fn wherever<A, W>(name: InstanceName, asked: A, work: W) -> Parsed
 where
     A: fmt::Debug + 'static,
@@ -342,32 +336,32 @@ where
     Ok(Box::new(OnInstance { name, asked, work, wherever: true }))
 }
 
-/// The answer of a script that prints nothing.
+/// Converts `()` into the empty output of a script that prints nothing.
 fn nothing((): ()) -> String {
     String::new()
 }
 
-/// Whether there is a script or a probe with this name.
+/// Returns true if `name` is a script or a probe.
 pub fn is_known(name: &str) -> bool {
     Script::find(name).is_some() || Probe::find(name).is_some()
 }
 
-/// Scripts and probes with what they do, one a line, for `stead one --help`.
+/// Returns the list of scripts and probes for `stead one --help`.
 pub fn help() -> String {
-    let mut text = "Scripts, as OpenNebula calls them:\n".to_owned();
+    let mut text = "Scripts that OpenNebula calls:\n".to_owned();
     let scripts = SCRIPTS.iter().map(|s| (s.name, s.about));
     let probes = Probe::ALL.iter().map(|(_, dir, name)| (*name, *dir));
     for (name, about) in scripts {
         let _ = writeln!(text, "  {name:<16} {about}");
     }
-    text.push_str("Probes, and the directories they are installed in:\n");
+    text.push_str("Monitoring probes and their install directories:\n");
     for (name, directory) in probes {
         let _ = writeln!(text, "  {name:<16} {directory}");
     }
     text
 }
 
-/// Runs what an installed script calls: a script of the protocol or a probe, by its name.
+/// Runs the script or probe called `name`. This is the entry point for the installed stubs.
 pub fn run_named(
     name: &str,
     arguments: &[String],
@@ -394,7 +388,7 @@ fn wait<T, E: Into<ScriptError>>(work: impl Future<Output = Result<T, E>>) -> Re
     runtime.map_err(ScriptError::Runtime)?.block_on(work).map_err(Into::into)
 }
 
-/// Runs a probe. It does not read stdin, where OpenNebula sends its own configuration.
+/// Runs a probe. OpenNebula sends its own configuration on stdin, which is ignored.
 fn run_probe(
     probe: Probe,
     name: &'static str,
@@ -418,7 +412,7 @@ fn run_probe(
     }
 }
 
-/// Runs a script to its end.
+/// Runs a script and writes its output and log.
 pub fn run(
     script: &Script,
     arguments: &[String],
@@ -431,7 +425,7 @@ pub fn run(
     match answer(script, arguments, context, stdin, &mut log) {
         Ok(answer) => {
             if !answer.is_empty() && writeln!(stdout, "{answer}").and_then(|()| stdout.flush()).is_err() {
-                log.error("the answer could not be written");
+                log.error("cannot write the script's result to stdout");
                 return Ending::Failure;
             }
             Ending::Success
@@ -482,7 +476,7 @@ mod tests {
         script.describe(&words)
     }
 
-    /// Each script as one_vmm_exec calls it.
+    /// An example invocation of each script, as `one_vmm_exec` makes it.
     const CALLS: &[&str] = &[
         "deploy /var/lib/one//datastores/0/7/deployment.0 host1 7 host1",
         "shutdown one-7 host1 7 host1",
@@ -520,9 +514,9 @@ mod tests {
         insta::assert_snapshot!(means.join("\n"));
         let called: BTreeSet<&str> = CALLS.iter().filter_map(|line| line.split(' ').next()).collect();
         let rows: BTreeSet<&str> = SCRIPTS.iter().map(|s| s.name).collect();
-        assert_eq!(called, rows, "each row has an example");
-        assert_eq!(rows.len(), SCRIPTS.len(), "a name stands in two rows");
-        assert!(rows.iter().all(|name| Probe::find(name).is_none()), "a probe has the name of a script");
+        assert_eq!(called, rows, "every script must have an example call");
+        assert_eq!(rows.len(), SCRIPTS.len(), "script names must be unique");
+        assert!(rows.iter().all(|name| Probe::find(name).is_none()), "a probe has the same name as a script");
     }
 
     #[test]
@@ -565,14 +559,14 @@ mod tests {
         insta::assert_snapshot!(help());
     }
 
-    /// The page is what a new contributor goes by.
+    /// Contributors rely on this page, so keep it in step with the code.
     #[test]
     fn the_page_tells_where_a_script_goes() {
         let page = include_str!("../../../../docs/extending.md");
-        let (_, part) = page.split_once("\n## A script\n").expect("the page has the heading");
+        let (_, part) = page.split_once("\n## A script\n").expect("docs/extending.md must have a section on scripts");
         let part = part.split("\n## ").next().unwrap_or_default();
         for place in ["crates/stead-one/src/scripts/", "SCRIPTS", "CALLS", "Work"] {
-            assert!(part.contains(place), "docs/extending.md does not name {place}");
+            assert!(part.contains(place), "docs/extending.md does not mention {place}");
         }
     }
 

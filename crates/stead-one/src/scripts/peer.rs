@@ -1,7 +1,7 @@
-//! Calls scripts of this driver on other hosts, over ssh as OpenNebula's user.
+//! Runs driver scripts on other hosts over SSH, as OpenNebula's user.
 //!
-//! Owns the command line, what is reported of a failure, and the two scripts that only other hosts call. Does not own
-//! migration.
+//! Also implements `ready` and `release`, the two scripts that only other hosts call. The migration sequence is in
+//! [`super::migrate`].
 
 use super::{Job, Parsed, ScriptError, Words, nothing, on, wherever};
 use crate::{
@@ -20,30 +20,30 @@ use std::{
 };
 use stead_os::{CommandError, Program};
 
-/// Exit code of ssh itself: no connection, or no key that the host accepts.
+/// The exit code of ssh when the connection or authentication fails.
 const SSH_FAILED: i32 = 255;
-/// A host that is up answers within 15 s, and goes on answering while its script works; ssh alone would wait for minutes, or
-/// for ever.
+/// Fail if the host does not accept the connection within 15 s or stops responding later. By default ssh would wait for
+/// minutes, or indefinitely.
 const SSH_OPTIONS: [&str; 4] =
     ["BatchMode=yes", "ConnectTimeout=15", "ServerAliveInterval=15", "ServerAliveCountMax=4"];
-/// Argument of [`release`] for a host whose member is not known.
+/// The member argument of [`release`] when the caller does not know the host's member name.
 const ANY_MEMBER: &str = "-";
-/// How much of the other host's output an error shows.
+/// An error includes at most this many trailing characters of the remote output.
 const TAIL_CHARS: usize = 1000;
 
-/// A path as a word of the other host's shell, which ssh cannot do without.
+/// Checks that a path is safe to pass unquoted to the remote shell, through which ssh runs every command.
 pub(super) fn path_word(path: &Path) -> Result<String, ScriptError> {
     let text = path.display().to_string();
     if text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-".contains(&b)) {
         Ok(text)
     } else {
         Err(ScriptError::Refused(format!(
-            "path {text:?} cannot be passed to another host: only letters, digits and ./_- can"
+            "cannot pass path {text:?} to another host: it may contain only letters, digits and the characters ./_-"
         )))
     }
 }
 
-/// The command that calls a script on another host, as the user that OpenNebula is there.
+/// Builds the ssh command that runs a script on another host as OpenNebula's user.
 fn command_line(
     context: &Context,
     host: &HostName,
@@ -65,20 +65,16 @@ fn command_line(
     Ok(line)
 }
 
-/// How a script on another host ended.
+/// The outcome of running a script on another host.
 pub(super) enum Peer {
-    /// It succeeded.
     Done,
-    /// ssh did not reach the host, or lost it: the script may have run, and may still run.
+    /// The SSH connection failed or was lost. The script may have run, or may still be running.
     Unreachable(String),
-    /// It failed, and said this.
+    /// The script failed with this message.
     Failed(String),
 }
 
-/// Runs a script on another host.
-///
-/// # Errors
-/// ssh cannot be run.
+/// Runs a script on another host, with `document` on its stdin. Returns an error only if ssh could not be run.
 pub(super) fn over_there(
     context: &Context,
     host: &HostName,
@@ -106,7 +102,7 @@ pub(super) fn over_there(
         .spawn()
         .map_err(failed)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // Fails if the host cannot be reached; ssh's own message gives the reason.
+        // Ignore write errors. They mean that the host is unreachable, and ssh reports the reason.
         let _ = stdin.write_all(document.as_bytes());
     }
     let output = child.wait_with_output().map_err(failed)?;
@@ -120,7 +116,7 @@ pub(super) fn over_there(
     })
 }
 
-/// Why a script failed on the other host: its message, or the end of its output.
+/// Extracts the failure message from a remote script's stderr, falling back to the end of the output.
 fn said(stderr: &str) -> String {
     let message = stderr.split_once(FAILURE_BEGINS).and_then(|(_, rest)| rest.split_once(FAILURE_ENDS));
     let text = message.map_or(stderr, |(message, _)| message).trim();
@@ -128,7 +124,7 @@ fn said(stderr: &str) -> String {
     text.chars().skip(skip).collect::<String>().replace('\n', " | ")
 }
 
-/// `ready`: whether this host could take over a VM that runs on another one. Nothing is changed.
+/// Parses the arguments of `ready`, which checks that this host can receive a VM. It changes nothing.
 pub(super) fn ready(words: &Words<'_>) -> Parsed {
     wherever(words.instance(0)?, (), async |job, ()| {
         let (vm, document) = job.document()?;
@@ -136,9 +132,11 @@ pub(super) fn ready(words: &Words<'_>) -> Parsed {
     })
 }
 
-/// `release`: a stopped instance of this host goes, with its mounts, because another host takes over the VM. This
-/// host must be the named member of the engine's cluster: the name could resolve to a wrong host, which has nothing
-/// to release.
+/// Parses the arguments of `release`, which removes a stopped local instance and its mounts so that another host can
+/// deploy the VM.
+///
+/// The caller names the cluster member that it expects. This catches a host name that resolves to the wrong host, where
+/// the release would succeed without doing anything.
 pub(super) fn release(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, words.text(1).to_owned(), async |job, member| {
         job.release(&member).await.map(nothing)
@@ -162,12 +160,12 @@ impl Job<'_, '_> {
         Ok(())
     }
 
-    /// Checks what a restore would find out only when the VM is stopped already.
+    /// Runs the checks that would otherwise fail during `restore`, after the VM has already been stopped.
     async fn ready(&mut self, vm: &Vm, document: &str) -> Result<(), ScriptError> {
         self.check_deployable(vm, document).await?;
         let missing = |bridge: &&String| !self.context.sys.join("class/net").join(bridge).exists();
         match vm.nics.iter().filter_map(|n| n.bridge.as_ref()).find(missing) {
-            Some(bridge) => Err(ScriptError::Refused(format!("there is no bridge {bridge} on this host"))),
+            Some(bridge) => Err(ScriptError::Refused(format!("bridge {bridge} not found on this host"))),
             None => Ok(()),
         }
     }
@@ -176,7 +174,7 @@ impl Job<'_, '_> {
         let own = self.engine.member.as_deref();
         if member != ANY_MEMBER && own != Some(member) {
             return Err(ScriptError::Refused(format!(
-                "this host is {}, not member {member:.80} of the engine's cluster",
+                "expected to reach cluster member {member:.80}, but this host is {}",
                 own.map_or_else(|| "not in a cluster".to_owned(), |own| format!("member {own}")),
             )));
         }
@@ -194,7 +192,7 @@ impl Job<'_, '_> {
         over_there(self.context, host, "release", &words, "")
     }
 
-    /// Makes sure that the host to which a VM was sent has nothing of it, and does not run it.
+    /// Confirms that the destination of a migration is not running the VM and holds none of its resources.
     pub(super) fn require_free_of(
         &self,
         vm: VmId,
@@ -212,17 +210,17 @@ impl Job<'_, '_> {
         }
     }
 
-    /// Asks the member that holds a stopped instance to remove it. The VM's disks are mounted there: if the engine
-    /// deleted the instance from here, it would delete the files on them.
+    /// Removes a stopped instance by running `release` on its member's host. The VM's disks are mounted there, so
+    /// deleting the instance through the engine would also delete the files on them.
     pub(super) async fn release_elsewhere(&mut self, vm: VmId, member: &str) -> Result<(), ScriptError> {
-        self.log.info(format_args!("instance {} is stopped on member {member}: released there", self.name));
+        self.log.info(format_args!("instance {} is stopped on member {member}; releasing it there", self.name));
         let mut said = String::new();
         for host in self.engine.names_of(member).await? {
-            // A member's name need not be a host name; its address follows.
+            // A member name need not be a valid host name. If it is not, try the member's address next.
             let Ok(host) = host.parse::<HostName>() else { continue };
             match self.ask_release(&host, member, vm)? {
                 Peer::Done if self.find().await?.is_none() => return Ok(()),
-                Peer::Done => said = format!("{host} has released it, but the engine still has it"),
+                Peer::Done => said = format!("release succeeded on {host}, but the instance still exists in the engine"),
                 Peer::Failed(why) => {
                     said = why;
                     break;

@@ -1,15 +1,14 @@
-//! `poll`, for OpenNebula 5.8 and 5.10. It only reads, so it locks nothing.
+//! Implements `poll` for OpenNebula 5.8 and 5.10. It is read-only, so it takes no lock.
 
 use super::{Call, Parsed, Running, Words, Work};
 use crate::{ids::InstanceName, monitor};
 
-/// `poll` of one instance.
+/// Reports one instance.
 #[derive(Debug)]
 struct Poll {
     name: InstanceName,
 }
 
-/// Reads the arguments of [`Poll`].
 pub(super) fn parse(words: &Words<'_>) -> Parsed {
     Ok(Box::new(Poll { name: words.instance(0)? }))
 }
@@ -23,14 +22,14 @@ impl Work for Poll {
     }
 }
 
-/// `poll` of all instances of the host.
+/// Reports all instances on the host.
 #[derive(Debug)]
 struct PollAll {
-    /// `-t`: with templates to import them by.
+    /// Set by `-t`. Includes import templates for wild instances.
     templates: bool,
 }
 
-/// What `poll` means without an instance.
+/// Builds the action for `poll` without an instance argument.
 pub(super) fn all(templates: bool) -> Box<dyn Work> {
     Box::new(PollAll { templates })
 }

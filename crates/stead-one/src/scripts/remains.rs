@@ -1,7 +1,7 @@
-//! What terminated VMs leave on a host: the guest had powered itself off, and OpenNebula deleted the VM's directory without
-//! calling the driver. A stopped instance and its mounts are still there.
+//! Cleans up after VMs that OpenNebula terminated without calling the driver.
 //!
-//! Owns the decision that a VM is gone. [`Job::put_away`] removes its instance.
+//! This happens when a guest powers itself off and the VM is terminated later: OpenNebula deletes the VM's directory,
+//! but the stopped instance and its mounts remain. This module detects such VMs, and [`Job::tear_down`] removes them.
 
 use super::{Job, ScriptError, lock::lock};
 use crate::{
@@ -17,12 +17,14 @@ use crate::{
 use std::{fs, path::Path, time::Duration};
 use stead_incus::types::Instance;
 
-/// Below `/run/stead-one`: a file for each VM whose directory is gone, as old as the first look that found it so.
+/// The directory under `/run/stead-one` with one marker file per missing VM directory. A marker's mtime is when the
+/// directory was first found missing.
 const GONE: &str = "gone";
-/// A directory has to be gone for this long: a file server that restarts may show an empty datastore for a moment.
+/// How long a VM's directory must be missing before cleanup. A restarting file server can briefly show an empty
+/// datastore.
 const CERTAIN_AFTER: Duration = Duration::from_secs(5 * 60);
 
-/// Frees what terminated VMs left of these instances. A failure is reported to `log` and tried again at the next look.
+/// Removes those `instances` whose VMs have been terminated. Failures are logged and retried on the next probe run.
 pub(crate) async fn clear(
     context: &Context,
     rc: &Lxdrc,
@@ -36,7 +38,7 @@ pub(crate) async fn clear(
     let marks = place.run.join(GONE);
     forget(&marks, &gone);
     for (name, vm) in gone.into_iter().filter(|(name, _)| is_certain(&marks, name)) {
-        // A script is working on it.
+        // Skip an instance that a script has locked.
         let Ok(_lock) = lock(&place.run, &name, Some(Duration::ZERO)) else { continue };
         let mut job =
             Job { name: name.clone(), rc, place: &place, engine, context, log: &mut *log, document: None };
@@ -46,7 +48,7 @@ pub(crate) async fn clear(
     }
 }
 
-/// The VM of a stopped instance, if OpenNebula has deleted its directory.
+/// Returns the VM of a stopped instance if OpenNebula has deleted the VM's directory.
 fn deleted(place: &Place, instance: &Instance) -> Option<(InstanceName, Vm)> {
     let name: InstanceName = instance.name.parse().ok()?;
     let (vm, _) = kept_document(instance, &name).ok()??;
@@ -54,7 +56,7 @@ fn deleted(place: &Place, instance: &Instance) -> Option<(InstanceName, Vm)> {
     (!vm.is_imported() && place.is_deleted(vm.id, vm.datastore, mount)).then_some((name, vm))
 }
 
-/// Removes the marks of all other VMs.
+/// Removes the markers of VMs that are not in `gone`.
 fn forget(marks: &Path, gone: &[(InstanceName, Vm)]) {
     for mark in fs::read_dir(marks).into_iter().flatten().flatten() {
         if !gone.iter().any(|(name, _)| mark.file_name() == name.as_str()) {
@@ -63,13 +65,14 @@ fn forget(marks: &Path, gone: &[(InstanceName, Vm)]) {
     }
 }
 
-/// Whether the directory was gone [`CERTAIN_AFTER`] ago and at every look since.
+/// Returns true if the VM's directory has been missing on every probe run for at least [`GRACE_PERIOD`]. Creates the
+/// marker on the first call.
 fn is_certain(marks: &Path, name: &InstanceName) -> bool {
     let mark = marks.join(name.as_str());
     match fs::metadata(&mark).and_then(|m| m.modified()) {
         Ok(first) => first.elapsed().is_ok_and(|age| age >= CERTAIN_AFTER),
         Err(_) => {
-            // Without a mark there is no second look, and nothing is deleted.
+            // Ignore write errors. Without a marker the grace period never expires, so nothing is deleted.
             let _ = fs::create_dir_all(marks).and_then(|()| fs::write(mark, ""));
             false
         }
@@ -80,7 +83,7 @@ impl Job<'_, '_> {
     async fn clear_deleted(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         let Some(instance) = self.find().await? else { return Ok(()) };
         let snapshots = self.engine.client.snapshots(PROJECT, self.name.as_str()).await;
-        // An instance with saved memory or snapshots is kept: its VM may have been stopped to be moved.
+        // Keep an instance that has saved state or snapshots, because its VM may have been stopped for a move.
         if instance.stateful || !snapshots.map_err(EngineError::from)?.is_empty() {
             return Ok(());
         }

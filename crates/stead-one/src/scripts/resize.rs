@@ -1,4 +1,4 @@
-//! `resize` (CPU and memory) and `resize_disk` of a running instance.
+//! Implements `resize` (CPU and memory) and `resize_disk` for a running instance.
 
 use super::{Job, Parsed, ScriptError, Words, nothing, on};
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
 };
 use stead_incus::types::Config;
 
-/// `resize`: CPU, VCPU and MEMORY are in the document.
+/// Parses the arguments of `resize`. The new CPU, VCPU and MEMORY values are in the document.
 pub(super) fn resize(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, (), async |job, ()| {
         let (vm, _) = job.document()?;
@@ -17,7 +17,7 @@ pub(super) fn resize(words: &Words<'_>) -> Parsed {
     })
 }
 
-/// `resize_disk`, to a size in MiB.
+/// Parses the arguments of `resize_disk`. The new size is in MiB.
 pub(super) fn resize_disk(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, (words.read(1)?, size(words.text(2))?), async |job, (disk, size_mib)| {
         job.resize_disk(disk, size_mib).await.map(nothing)
@@ -25,16 +25,16 @@ pub(super) fn resize_disk(words: &Words<'_>) -> Parsed {
 }
 
 fn size(text: &str) -> Result<u64, IdError> {
-    // The size in bytes must fit a file offset.
+    // The size in bytes must fit in a signed 64-bit file offset.
     let size = text.parse().ok().filter(|size_mib| *size_mib < 1 << 43);
-    size.ok_or_else(|| IdError::new("the disk's size", text, "a number of megabytes"))
+    size.ok_or_else(|| IdError::new("disk size", text, "a number of megabytes"))
 }
 
 impl Job<'_, '_> {
     pub(super) async fn resize(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         let mut config = Config::new();
         instance::limits(vm, &mut config);
-        // RAW still overrides the template.
+        // RAW overrides the template here too, as it does at deploy time.
         if let Some(raw) = &vm.raw {
             for (key, value) in raw::parse(raw).map_err(instance::InstanceError::from)? {
                 if let Some(limit) = config.get_mut(&key) {

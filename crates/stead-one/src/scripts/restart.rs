@@ -1,4 +1,4 @@
-//! `reboot` and `reset`.
+//! Implements `reboot` and `reset`.
 
 use super::{Job, Parsed, ScriptError, Words, nothing, on};
 use crate::{
@@ -10,18 +10,21 @@ use std::{fs, path::PathBuf, time::Duration};
 use stead_incus::requests::instances::StateAction;
 use stead_os::PathContext;
 
-/// Longest time between the two calls of a reboot: the network drivers' scripts run in between, for seconds.
+/// The maximum time between the two calls of a reboot. Only the network drivers' scripts run in between, and they take
+/// seconds.
 const PAIR_PATIENCE: Duration = Duration::from_secs(120);
 
-/// `reboot` or, with force, `reset`.
+/// Parses the arguments of `reboot`, or of `reset` if `force` is set.
 pub(super) fn parse(words: &Words<'_>, force: bool) -> Parsed {
     on(words.instance(0)?, force, async |job, force| job.restart(force).await.map(nothing))
 }
 
 impl Job<'_, '_> {
-    /// Restarts the instance. When OpenNebula calls twice, the first call leaves the instance stopped and the second
-    /// starts it, whatever the instance did in between: an instance found stopped must not be started by the first call
-    /// and stopped by the second.
+    /// Restarts the instance.
+    ///
+    /// If OpenNebula calls the script twice, the first call stops the instance and the second starts it. A marker file
+    /// identifies the second call. The instance's state cannot be used for this, because an instance that was already
+    /// stopped would be started by the first call and stopped by the second.
     pub(super) async fn restart(&mut self, force: bool) -> Result<(), ScriptError> {
         let instance = self.instance().await?;
         self.require_persistent(&instance, "restarting")?;
@@ -33,7 +36,7 @@ impl Job<'_, '_> {
                 self.drop_port(nic);
             }
             if self.context.restarts_twice() {
-                // The second call starts it, after the network drivers' scripts.
+                // OpenNebula now runs the network drivers' scripts. The second call starts the instance.
                 self.engine.show(&self.name, Shown::Busy).await?;
                 return self.mark_half_way();
             }
@@ -51,15 +54,16 @@ impl Job<'_, '_> {
         let made = fs::create_dir_all(self.place.directory(&self.name)).and_then(|()| fs::write(&path, ""));
         Ok(made.at("write", path)?)
     }
-    /// Whether the first of two calls was just made. An older mark belongs to an interrupted pair.
+    /// Removes the restart marker and returns true if it is recent. An old marker is left over from an interrupted
+    /// reboot.
     fn take_half_way(&self) -> Result<bool, ScriptError> {
         let path = self.half_way();
         let made = match fs::metadata(&path).and_then(|m| m.modified()) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(false),
-            other => other.at("look at", &path)?,
+            other => other.at("stat", &path)?,
         };
         fs::remove_file(&path).at("remove", &path)?;
-        // A mark from the future, after the clock was set back, counts as old.
+        // A marker with a future timestamp, which happens if the clock was set back, counts as old.
         Ok(made.elapsed().is_ok_and(|age| age < PAIR_PATIENCE))
     }
 
@@ -74,7 +78,7 @@ impl Job<'_, '_> {
         match self.engine.set_state(&self.name, StateAction::Start).await {
             Ok(()) => {}
             Err(EngineError::Request(error)) if self.instance().await?.status == "Running" => {
-                self.log.info(format_args!("it is already running: {error}"));
+                self.log.info(format_args!("ignoring a failed start because the instance is already running: {error}"));
             }
             Err(error) => return Err(error.into()),
         }

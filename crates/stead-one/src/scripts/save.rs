@@ -1,7 +1,7 @@
-//! save and restore.
+//! Implements `save` and `restore`.
 //!
-//! With CRIU on the host, the engine keeps the state of the processes in the instance, which then stays. Without it,
-//! the instance is shut down and its settings are written to the checkpoint, from which any host can recreate it.
+//! If the host has CRIU, the engine stores the process state in the instance, and the instance is kept. Otherwise the
+//! instance is shut down and its settings are written to the checkpoint file, from which any host can recreate it.
 
 use super::{Job, Parsed, ScriptError, Words, nothing, on, wherever};
 use crate::{
@@ -22,49 +22,49 @@ use stead_incus::{requests::instances::StateAction, types::Config};
 use stead_model::format::Format;
 use stead_os::{PathContext, PathError};
 
-/// OpenNebula's name for the file, in the VM's directory.
+/// OpenNebula's name for the checkpoint file in the VM's directory.
 pub(super) const CHECKPOINT: &str = "checkpoint";
-/// A checkpoint holds a document and a map of user ids.
+/// Read limit for a checkpoint, which contains a VM document and an ID map.
 const MAX_CHECKPOINT_BYTES: u64 = 16 << 20;
 
-/// Checkpoints state their version in a key of their own, `version`.
+/// Checkpoints store their format version in a dedicated `version` key.
 const FORMAT: Format = Format::implicit("checkpoint");
 
-/// What `save` writes.
+/// The contents of the checkpoint file.
 #[derive(Debug, Serialize, Deserialize)]
 struct Checkpoint {
-    /// Form of this file.
+    /// The format version.
     version: u32,
-    /// The processes' state is kept in the instance.
+    /// True if the process state was saved in the instance.
     stateful: bool,
-    /// Base64 of the VM's document.
+    /// The base64-encoded VM document.
     document: String,
-    /// The map of user ids its root was left with.
+    /// The ID map that the root filesystem is shifted to.
     idmap: Option<String>,
-    /// The host that is to restore it at once. While this file is there, that host may run the VM.
+    /// The destination of a migration. As long as this file exists, that host may be running the VM.
     #[serde(default)]
     sent_to: Option<String>,
 }
 
-/// What a VM is saved for.
+/// The reason for saving a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose<'h> {
-    /// For later: what its processes do is kept, too, where the engine can keep that.
+    /// The VM will be restored later. Process state is saved if the engine supports it.
     Rest,
-    /// For this host, which restores it at once. The processes' state would stay with the instance here.
+    /// The VM is migrating to this host. Process state is not saved, because it could not leave the source host.
     Move(&'h HostName),
 }
 
-/// `save`.
+/// Parses the arguments of `save`.
 pub(super) fn save(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, words.path(1, "the checkpoint file")?, async |job, checkpoint| {
+    on(words.instance(0)?, words.path(1, "checkpoint path")?, async |job, checkpoint| {
         job.save(&checkpoint, Purpose::Rest).await.map(nothing)
     })
 }
 
-/// `restore`, wherever the instance is: it may have been saved with its state on another member.
+/// Parses the arguments of `restore`. The instance may be on another member, if it was saved there with its state.
 pub(super) fn restore(words: &Words<'_>) -> Parsed {
-    wherever(words.instance(2)?, words.path(0, "the checkpoint file")?, async |job, checkpoint| {
+    wherever(words.instance(2)?, words.path(0, "checkpoint path")?, async |job, checkpoint| {
         let (vm, document) = job.document()?;
         job.restore(&checkpoint, vm, document).await.map(nothing)
     })
@@ -81,7 +81,7 @@ impl Job<'_, '_> {
         console::end(self.place, &self.name);
         let saved = self.put_down(&vm, &path, stateful, purpose).await;
         if saved.is_err() {
-            // It was not saved, so it must keep running.
+            // The save failed, so OpenNebula expects the VM to still be running.
             if let Err(error) = self.start_again(Some(&vm)).await {
                 self.log.error(stead_os::chain(&error));
             }
@@ -89,7 +89,7 @@ impl Job<'_, '_> {
         saved
     }
 
-    /// Writes the checkpoint of a stopped instance and frees what it has on the host.
+    /// Writes the checkpoint for a stopped instance and frees its host resources.
     async fn put_down(
         &mut self,
         vm: &Vm,
@@ -121,15 +121,15 @@ impl Job<'_, '_> {
         self.put_away(Some(vm)).await
     }
 
-    /// Stops the instance; returns whether the state of its processes was kept.
+    /// Stops the instance. Returns true if its process state was saved.
     async fn suspend(&mut self, status: &str, purpose: Purpose<'_>) -> Result<bool, ScriptError> {
         if status == "Stopped" {
             return Ok(false);
         }
         let why = if let Purpose::Move(_) = purpose {
-            "it goes to another host".to_owned()
+            "the VM is moving to another host".to_owned()
         } else if stead_os::command::find("criu").is_some() {
-            // Incus requires it; it has no other effect on a container.
+            // Incus requires this setting for a stateful stop. It has no other effect on a container.
             let willing = [("migration.stateful".to_owned(), "true".to_owned())].into();
             let asked = match self.engine.patch(&self.name, &willing).await {
                 Ok(()) => self.engine.set_state(&self.name, StateAction::StopStateful).await,
@@ -143,7 +143,7 @@ impl Job<'_, '_> {
             "CRIU is not installed".to_owned()
         };
         self.log.info(format_args!(
-            "the processes' state cannot be kept ({why}): the instance is shut down, its disks and settings are kept"
+            "cannot save the process state ({why}); shutting down the instance and keeping its disks and settings"
         ));
         self.engine.set_state(&self.name, StateAction::Stop).await?;
         Ok(false)
@@ -156,7 +156,7 @@ impl Job<'_, '_> {
         if let Some(instance) = existing.filter(|i| i.status == "Stopped" && self.engine.is_here(i))
             && kept_document(&instance, &self.name)?.is_some()
         {
-            // It has state or snapshots. From here on its disks are mounted, so it no longer counts as saved.
+            // The instance was kept for its state or snapshots. Clear its saved status before mounting the disks.
             self.engine.show(&self.name, Shown::Busy).await?;
             let mapped = self.map_again(&vm, &instance);
             let mut kept = Config::from([(DOCUMENT_KEY.to_owned(), instance::encode(&document))]);
@@ -178,14 +178,15 @@ impl Job<'_, '_> {
         }
         if checkpoint.stateful {
             self.log.info(
-                "the state of the processes stayed on the host that saved it: the instance boots normally",
+                "the process state is only available on the host that saved the VM; booting the instance normally",
             );
         }
         self.deploy(&vm, &document, checkpoint.idmap).await.map(drop)
     }
 }
 
-/// The host that a VM was sent to, and the file that tells it: that host may run the VM.
+/// Returns the destination host of an unfinished migration, and the checkpoint that records it. That host may be
+/// running the VM.
 pub(super) fn sent_to(vm_directory: &Path) -> Result<Option<(HostName, PathBuf)>, ScriptError> {
     let path = vm_directory.join(CHECKPOINT);
     match read(&path) {
@@ -193,7 +194,7 @@ pub(super) fn sent_to(vm_directory: &Path) -> Result<Option<(HostName, PathBuf)>
             Ok(checkpoint.sent_to.map(|host| host.parse()).transpose()?.map(|host| (host, path)))
         }
         Err(ScriptError::File(e)) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        // Another driver's file.
+        // Ignore a checkpoint that another driver wrote.
         Err(ScriptError::Checkpoint(_)) => Ok(None),
         Err(error) => Err(error),
     }
@@ -203,12 +204,13 @@ fn write(path: &Path, checkpoint: &Checkpoint) -> Result<(), ScriptError> {
     let beside = path.with_extension("stead-new");
     let bytes = serde_json::to_vec(checkpoint).unwrap_or_default();
     let written = (|| {
-        // The document holds the console's password. A link in its place is replaced, not followed.
+        // Use mode 0600 because the document contains the console password. Remove any existing file first, so that a
+        // symlink is never followed.
         let _ = fs::remove_file(&beside);
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&beside)?;
         file.write_all(&bytes)?;
         file.sync_all()?;
-        // oneadmin's transfer driver moves it.
+        // Match the directory's owner, so that the transfer driver can move the file as oneadmin.
         let owner = fs::metadata(path.parent().unwrap_or(Path::new("/")))?;
         use std::os::unix::fs::MetadataExt;
         std::os::unix::fs::chown(&beside, Some(owner.uid()), Some(owner.gid()))?;
@@ -219,7 +221,7 @@ fn write(path: &Path, checkpoint: &Checkpoint) -> Result<(), ScriptError> {
 
 fn read(path: &Path) -> Result<Checkpoint, ScriptError> {
     let failed = |e: io::Error| PathError::new("read", path)(e);
-    // In the VM's directory, which only OpenNebula writes to; a link there is not followed.
+    // Only OpenNebula writes to the VM's directory, but do not follow a symlink there regardless.
     let flags = (rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK).bits();
     let file = File::options().read(true).custom_flags(flags as i32).open(path).map_err(failed)?;
     let mut bytes = Vec::new();

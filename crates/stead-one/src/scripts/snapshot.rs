@@ -1,8 +1,10 @@
-//! Snapshots of the instance's root filesystem, by the engine. They also contain settings and devices, but a revert
-//! keeps those as OpenNebula knows them: a disk attached since is not lost, a detached one does not return.
+//! Implements snapshots of an instance's root filesystem, using engine snapshots.
 //!
-//! They belong to the instance, so they survive reboots and end when the VM is powered off, like OpenNebula's own
-//! record of them (KEEP_SNAPSHOTS = "no").
+//! An engine snapshot also contains settings and devices. A revert keeps the current ones, to match OpenNebula's view:
+//! a disk attached since the snapshot stays attached, and a detached disk stays detached.
+//!
+//! Snapshots belong to the instance. They survive reboots and are deleted when the VM is powered off, as is
+//! OpenNebula's record of them (KEEP_SNAPSHOTS = "no").
 
 use super::{Job, Parsed, ScriptError, Words, nothing, on};
 use crate::{
@@ -12,19 +14,19 @@ use crate::{
 };
 use stead_incus::types::Instance;
 
-/// `snapshot_create`: prints the snapshot's name.
+/// Parses the arguments of `snapshot_create`, which prints the new snapshot's name.
 pub(super) fn create(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, words.read(1)?, async |job, id| job.snapshot_create(id).await)
 }
 
-/// `snapshot_revert`, with the name that `snapshot_create` printed.
+/// Parses the arguments of `snapshot_revert`, which takes the name that `snapshot_create` printed.
 pub(super) fn revert(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, words.read(1)?, async |job, snapshot| {
         job.snapshot_revert(&snapshot).await.map(nothing)
     })
 }
 
-/// `snapshot_delete`, with the name that `snapshot_create` printed.
+/// Parses the arguments of `snapshot_delete`, which takes the name that `snapshot_create` printed.
 pub(super) fn delete(words: &Words<'_>) -> Parsed {
     on(words.instance(0)?, words.read(1)?, async |job, snapshot| {
         job.snapshot_delete(&snapshot).await.map(nothing)
@@ -52,11 +54,12 @@ impl Job<'_, '_> {
             return Err(ScriptError::Refused(format!("instance {} has no snapshot {snapshot}", self.name)));
         }
         self.require_persistent(&before, "reverting to a snapshot")?;
-        // After a reboot of the host, the engine would otherwise restore the files into the empty mount point.
+        // Mount the disks first. After a host reboot, the engine would otherwise restore the files into the empty mount
+        // point.
         if let Some(vm) = vm.as_ref().filter(|vm| !vm.is_imported()) {
             self.map_again(vm, &before)?;
         }
-        // Its files are replaced, so it need not write anything.
+        // Force-stop the instance. Its files are about to be replaced, so a clean shutdown is unnecessary.
         self.halt(&before, true).await?;
         let reverted = self.revert(&before, snapshot).await;
         let started = self.start_again(vm.as_ref()).await;
@@ -65,17 +68,17 @@ impl Job<'_, '_> {
         started
     }
 
-    /// Replaces a stopped instance's root filesystem by a snapshot's.
+    /// Replaces a stopped instance's root filesystem with the snapshot's.
     async fn revert(&mut self, before: &Instance, snapshot: &SnapshotName) -> Result<(), ScriptError> {
         self.engine.brace(&self.name).await?;
         let client = &self.engine.client;
         let restored = client.restore_snapshot(PROJECT, self.name.as_str(), snapshot.as_str(), false).await;
-        // A restore that failed may already have replaced the settings.
+        // Put the previous settings back even if the restore failed, because it may already have replaced them.
         let is_volatile = |key: &str| key.starts_with("volatile.");
         let changed = self
             .engine
             .change(&self.name, |config, devices| {
-                // Volatile keys describe the files, above all the map of user ids.
+                // Keep the snapshot's volatile keys. They describe its files, in particular their ID map.
                 config.retain(|key, _| is_volatile(key));
                 let own = before.config.iter().filter(|(key, _)| !is_volatile(key));
                 config.extend(own.map(|(key, value)| (key.clone(), value.clone())));
@@ -92,7 +95,7 @@ impl Job<'_, '_> {
         let client = &self.engine.client;
         match client.delete_snapshot(PROJECT, self.name.as_str(), snapshot.as_str()).await {
             Err(error) if error.is_not_found() => {
-                self.log.info(format_args!("snapshot {snapshot} no longer exists"));
+                self.log.info(format_args!("snapshot {snapshot} was already deleted"));
                 Ok(())
             }
             other => Ok(other.map_err(EngineError::from)?),

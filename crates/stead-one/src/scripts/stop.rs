@@ -1,4 +1,4 @@
-//! shutdown and cancel.
+//! Implements `shutdown` and `cancel`.
 
 use super::{Call, Job, Parsed, Running, ScriptError, Words, Work, nothing};
 use crate::{
@@ -15,19 +15,17 @@ use std::{
 };
 use stead_incus::{requests::instances::StateAction, types::Instance};
 
-/// Time limit for an engine to report an instance as stopped after its guest powered itself off.
+/// How long to wait for the engine to report an instance as stopped after its guest powers off.
 const STOP_PATIENCE: Duration = Duration::from_secs(3);
-/// Pause between two looks while waiting.
 const GLANCE: Duration = Duration::from_millis(200);
 
-/// `shutdown`, and with force `cancel`.
+/// The `shutdown` action, or `cancel` if `force` is set.
 #[derive(Debug)]
 struct Stop {
     name: InstanceName,
     force: bool,
 }
 
-/// Reads the arguments of [`Stop`].
 pub(super) fn parse(words: &Words<'_>, force: bool) -> Parsed {
     Ok(Box::new(Stop { name: words.instance(0)?, force }))
 }
@@ -45,11 +43,10 @@ impl Work for Stop {
 }
 
 impl Job<'_, '_> {
-    /// shutdown and cancel: stops the instance and removes everything it has on the host. An imported one is only
-    /// stopped.
+    /// Stops the instance and frees all its host resources. An imported instance is stopped but not deleted.
     pub(super) async fn stop(&mut self, force: bool) -> Result<(), ScriptError> {
         let Some(instance) = self.find().await? else {
-            self.log.info(format_args!("there is no instance {}; its disks are unmapped", self.name));
+            self.log.info(format_args!("instance {} not found; unmounting any remaining disks", self.name));
             console::end(self.place, &self.name);
             self.mapper()?.unmap_all()?;
             self.remove_directory();
@@ -65,7 +62,7 @@ impl Job<'_, '_> {
             Ok(None) => return Ok(()),
             Ok(Some((vm, _))) if vm.is_imported() => return Ok(()),
             Ok(Some((vm, _))) => Some(vm),
-            // The document is unusable, but the instance is ours: go on without it.
+            // The driver created this instance, so remove it even though its stored document is invalid.
             Err(error) => {
                 self.log.error(stead_os::chain(&error));
                 None
@@ -74,9 +71,10 @@ impl Job<'_, '_> {
         self.put_away(vm.as_ref()).await
     }
 
-    /// shutdown and cancel of an instance that another member of the cluster holds. After a success OpenNebula
-    /// assumes that the VM is stopped and may delete its disks, so a running one is an error. CLEANUP, which cancels
-    /// on every host that may have the VM, ignores it.
+    /// Handles `shutdown` or `cancel` for an instance on another cluster member.
+    ///
+    /// Fails if the instance is running, because after a success OpenNebula assumes that the VM is stopped and may
+    /// delete its disks. OpenNebula's CLEANUP action, which cancels on every candidate host, ignores the failure.
     async fn stop_elsewhere(&mut self, instance: &Instance) -> Result<(), ScriptError> {
         console::end(self.place, &self.name);
         self.mapper()?.unmap_all()?;
@@ -88,21 +86,24 @@ impl Job<'_, '_> {
         }
     }
 
-    /// Stops an instance unless it is stopped. Monitoring hides it while the script holds its lock, so it is not
-    /// reported as crashed. A setting could not hide it: the engine accepts none while a stop hangs.
+    /// Stops the instance if it is not already stopped.
+    ///
+    /// The script's lock keeps monitoring from reporting the stop as a crash. A configuration key could not do that,
+    /// because the engine rejects updates while a stop is hanging.
     pub(super) async fn halt(&mut self, instance: &Instance, force: bool) -> Result<(), ScriptError> {
         if instance.status == "Stopped" {
             return Ok(());
         }
         let action = if force { StateAction::Kill } else { StateAction::Stop };
-        // It may have stopped by itself just before.
+        // Ignore the error if the guest has just powered itself off.
         match self.engine.set_state(&self.name, action).await {
             Err(error) if self.instance().await?.status != "Stopped" => Err(error.into()),
             _ => Ok(()),
         }
     }
 
-    /// Refuses an action that stops an instance in order to start it again, if stopping would delete it.
+    /// Fails for an ephemeral instance. Call this before any action that stops and restarts the instance, because
+    /// stopping would delete it.
     pub(super) fn require_persistent(
         &self,
         instance: &Instance,
@@ -121,8 +122,10 @@ impl Job<'_, '_> {
         }
     }
 
-    /// The instance, which must be stopped: if it ran again, it would lose its disks. After a guest has powered
-    /// itself off, the engine still reports it as running for a moment.
+    /// Waits briefly for the instance to be stopped, and returns it. The engine can still report it as running just
+    /// after the guest powers off.
+    ///
+    /// Fails if it keeps running, because the caller is about to unmount its disks.
     pub(super) async fn stopped(&self) -> Result<Instance, ScriptError> {
         let deadline = Instant::now() + STOP_PATIENCE;
         loop {
@@ -144,7 +147,7 @@ impl Job<'_, '_> {
         }
     }
 
-    /// Unmaps and deletes a stopped instance.
+    /// Unmounts the disks of a stopped instance and deletes the instance.
     pub(super) async fn put_away(&mut self, vm: Option<&Vm>) -> Result<(), ScriptError> {
         console::end(self.place, &self.name);
         let instance = self.stopped().await?;
@@ -157,15 +160,15 @@ impl Job<'_, '_> {
         self.mapper()?.unmap_all()?;
         let snapshots = self.engine.client.snapshots(PROJECT, self.name.as_str()).await;
         for snapshot in snapshots.into_iter().flatten() {
-            self.log.info(format_args!("snapshot {} is deleted with the instance", snapshot.name));
+            self.log.info(format_args!("deleting snapshot {} along with the instance", snapshot.name));
         }
         self.engine.delete(&instance, &self.name).await?;
         self.remove_directory();
         Ok(())
     }
 
-    /// Keeps the map of user ids beside the disks. Without the map, the next start is only slower, because the engine
-    /// looks at the files. It is not needed when the disks have been deleted.
+    /// Saves the ID map in the VM's directory, unless that directory has been deleted. A failure is only logged:
+    /// without the map, the next start is slower but still correct.
     pub(super) fn keep_idmap(&mut self, vm: &Vm, instance: &Instance) {
         let Some(map) = instance.config.get(IDMAP_KEY).filter(|m| !m.is_empty()) else { return };
         let directory = self.place.vm(vm.id, vm.datastore);
@@ -179,7 +182,7 @@ impl Job<'_, '_> {
 
     pub(super) fn remove_directory(&self) {
         let _ = fs::remove_file(self.half_way());
-        // It still has the journal if something could not be undone.
+        // This fails if the journal still has entries that could not be undone, which is intended.
         let _ = fs::remove_dir(self.place.directory(&self.name));
     }
 }

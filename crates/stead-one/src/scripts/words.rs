@@ -1,34 +1,30 @@
-//! The arguments of a call, by position.
+//! Parses a script's positional arguments.
 //!
-//! Source: `one_vmm_exec.rb` of OpenNebula 5.8 to 7.x, which appends `<vmid> <host>` to the arguments of each action.
+//! The order follows `one_vmm_exec.rb` in OpenNebula 5.8 to 7.x, which appends `<vmid> <host>` to each action's
+//! arguments.
 
 use super::Script;
 use crate::ids::{IdError, InstanceName, VmId, path};
 use std::{path::PathBuf, str::FromStr};
 
-/// A call that does not follow the protocol.
+/// A script was invoked with an unknown name or invalid arguments.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// There is no such script.
-    #[error("there is no script {0:?}")]
+    #[error("unknown script {0:?}")]
     Script(String),
-    /// The number of arguments is wrong.
-    #[error("{script} takes {} arguments ({}, vm id, host), not {found}", .expected.len() + 2, .expected.join(", "))]
+    #[error("{script} expects {} arguments ({}, vm id, host), but got {found}", .expected.len() + 2, .expected.join(", "))]
     Count {
-        /// The script.
         script: &'static str,
-        /// Its own arguments.
+        /// The names of the arguments before `<vmid> <host>`.
         expected: &'static [&'static str],
-        /// The number of arguments given.
         found: usize,
     },
-    /// An argument is invalid.
     #[error(transparent)]
     Argument(#[from] IdError),
 }
 
-/// The arguments of a call, in the right number. Scripts read only those they use: bridge, model and index repeat the
-/// document.
+/// A script's arguments, whose count has been validated. Scripts parse only the arguments they need, since values such
+/// as the bridge, model and index are also in the document.
 #[derive(Debug, Clone, Copy)]
 pub struct Words<'w> {
     words: &'w [&'w str],
@@ -44,23 +40,23 @@ impl<'w> Words<'w> {
             Err(CallError::Count { script: script.name, expected: script.arguments, found: words.len() })
         }
     }
-    /// The VM, which follows the script's own arguments.
+    /// Parses the VM ID, which follows the script's own arguments.
     pub(super) fn vm(&self) -> Result<VmId, CallError> {
         self.read(self.own)
     }
-    /// An argument, unparsed.
+    /// Returns the argument at index `at` without parsing it.
     pub(super) fn text(&self, at: usize) -> &'w str {
         self.words[at]
     }
-    /// An argument parsed as a number or a name.
+    /// Parses the argument at index `at` as an ID or name.
     pub(super) fn read<T: FromStr<Err = IdError>>(&self, at: usize) -> Result<T, CallError> {
         Ok(self.words[at].parse()?)
     }
-    /// An instance's name.
+    /// Parses the argument at index `at` as an instance name.
     pub(super) fn instance(&self, at: usize) -> Result<InstanceName, CallError> {
         self.read(at)
     }
-    /// An absolute path.
+    /// Parses the argument at index `at` as an absolute path.
     pub(super) fn path(&self, at: usize, what: &'static str) -> Result<PathBuf, CallError> {
         Ok(path(what, self.words[at])?)
     }

@@ -1,4 +1,4 @@
-//! Disks on real loop devices, with real filesystems, partitions and images.
+//! Tests disk mapping with real loop devices, filesystems, partitions and images.
 
 use std::{
     fs,
@@ -20,7 +20,7 @@ fn wait<T>(what: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(what)
 }
 
-/// A datastore and a run directory of their own.
+/// A temporary datastore and runtime directory.
 struct Datastores {
     dir: Scratch,
     place: Place,
@@ -35,7 +35,7 @@ impl Datastores {
             skipped(test, "no loop devices here");
             return None;
         }
-        // On a real filesystem: FUSE and loop devices want one.
+        // FUSE and loop devices need files on a real filesystem.
         let dir = Scratch::new("stead-one");
         fs::create_dir_all(dir.join("ds/0/7")).unwrap();
         fs::create_dir_all(dir.join("ds/1")).unwrap();
@@ -51,7 +51,7 @@ impl Datastores {
     fn mapper(&self, vm: &Vm) -> Mapper<'_> {
         Mapper::open(&self.place, &vm.name, "ext4").unwrap()
     }
-    /// Nothing on the host comes from here any more.
+    /// Asserts that no mount, loop device or process still refers to the temporary directory.
     #[track_caller]
     fn clean(&self) {
         assert_no_traces(self.dir.to_str().unwrap());
@@ -72,14 +72,14 @@ fn vm(disks: &str) -> Vm {
     document::read(&text).unwrap().0
 }
 
-/// CAP_SYS_RESOURCE, which ext4 asks for when it is grown in use.
+/// Returns true if this process has CAP_SYS_RESOURCE, which online ext4 resizing requires.
 fn may_exceed_limits() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|l| l.strip_prefix("CapEff:")).unwrap();
     u64::from_str_radix(line.trim(), 16).unwrap() & (1 << 24) != 0
 }
 
-/// A file of this size with this filesystem and a file in it.
+/// Creates a filesystem image that contains one file, `inside`.
 fn image(w: &Datastores, path: &Path, filesystem: &str, size_mib: u64) {
     fs::File::create(path).unwrap().set_len(size_mib << 20).unwrap();
     let path = path.to_str().unwrap();
@@ -87,8 +87,8 @@ fn image(w: &Datastores, path: &Path, filesystem: &str, size_mib: u64) {
     run(&format!("mkfs.{filesystem}"), &[quiet, path]);
     let at = w.dir.join("making");
     fs::create_dir_all(at.join("x")).unwrap();
-    // In a mount namespace of its own: namespaces that other tests make meanwhile would take a mount of this one along, and
-    // the filesystem would be written once more when they end.
+    // Mount in a private namespace. Otherwise a namespace that another test creates could inherit the mount and write
+    // to the filesystem when it exits.
     let script = "mount -o loop \"$0\" \"$1\" && printf kept >\"$1/inside\" && umount \"$1\"";
     run("unshare", &["--mount", "sh", "-c", script, path, at.to_str().unwrap()]);
 }
@@ -102,7 +102,7 @@ fn whole_filesystems_get_their_own_identity_and_grow() {
     for filesystem in ["ext4", "xfs", "btrfs"] {
         let test = format!("whole_filesystems_get_their_own_identity_and_grow/{filesystem}");
         let Some(w) = Datastores::new(&test, &[&format!("mkfs.{filesystem}"), "partx"]) else { return };
-        // XFS is not made smaller than 300 MiB.
+        // mkfs.xfs requires at least 300 MiB.
         let (small, large) = (320, 400);
         image(&w, &w.disk(0), filesystem, small);
         let before = uuid(&w.disk(0));
@@ -117,7 +117,7 @@ fn whole_filesystems_get_their_own_identity_and_grow() {
         let space = rustix::fs::statvfs(w.at(0)).unwrap();
         assert!(
             space.f_blocks * space.f_frsize > (small << 20),
-            "{filesystem} has not grown: {} MiB",
+            "{filesystem} did not grow: its size is {} MiB",
             (space.f_blocks * space.f_frsize) >> 20
         );
         if filesystem == "ext4" && !may_exceed_limits() {
@@ -130,10 +130,10 @@ fn whole_filesystems_get_their_own_identity_and_grow() {
             w.clean();
             continue;
         }
-        // Once more in use, for which the transfer driver leaves the file as it is.
+        // Grow it again while mounted. In this case the transfer driver does not extend the file.
         wait(mapper.grow(&vm.disks[0], &w.at(0), 480)).unwrap();
         let space = rustix::fs::statvfs(w.at(0)).unwrap();
-        assert!(space.f_blocks * space.f_frsize > (large << 20), "{filesystem} has not grown in use");
+        assert!(space.f_blocks * space.f_frsize > (large << 20), "{filesystem} did not grow while mounted");
         mapper.unmap_all().unwrap();
         w.clean();
         assert_ne!(uuid(&w.disk(0)), before, "{filesystem} kept its UUID");
@@ -141,33 +141,34 @@ fn whole_filesystems_get_their_own_identity_and_grow() {
     }
 }
 
-/// Two filesystems on one file would destroy each other, and a detached one goes on writing.
+/// Mounting a file twice corrupts it, and a lazily unmounted filesystem keeps writing to its file.
 #[test]
 fn a_disk_that_is_in_use_is_neither_given_up_nor_mounted_twice() {
     let test = "a_disk_that_is_in_use_is_neither_given_up_nor_mounted_twice";
     let Some(w) = Datastores::new(test, &["mkfs.ext4", "unshare"]) else { return };
     image(&w, &w.disk(0), "ext4", 32);
     let vm = vm("<DISK><DISK_ID>0</DISK_ID><SIZE>32</SIZE><DRIVER>raw</DRIVER></DISK>");
-    // As an instance's rootfs, which stays: the kernel unmounts a directory that is removed in all mount namespaces.
+    // Create the mount point up front so that it persists, like an instance's rootfs. Removing it would unmount it in
+    // all mount namespaces.
     fs::create_dir_all(w.at(0)).unwrap();
     let mut mapper = w.mapper(&vm);
     mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap();
 
     let mut user = command("sleep", &["300"]).current_dir(w.at(0)).spawn().unwrap();
     let refused = mapper.unmap_all().unwrap_err().to_string();
-    let by = format!("cannot unmount {}, which is used by sleep ({})", w.at(0).display(), user.id());
+    let by = format!("cannot unmount {} (in use by sleep ({}))", w.at(0).display(), user.id());
     assert!(refused.contains(&by) && !refused.contains(';'), "{refused}");
     assert!(is_mounted(&w.at(0)) && !mapper.is_empty());
     user.kill().and_then(|()| user.wait()).unwrap();
 
-    // Here it is unmounted, but another mount namespace took a copy along.
+    // Unmount the disk here while another mount namespace still holds a copy of the mount.
     let namespace = ["--mount", "--propagation", "private", "sleep", "300"];
     let mut copy = command("unshare", &namespace).spawn().unwrap();
     let name = format!("/proc/{}/comm", copy.id());
-    eventually("the namespace is made", || fs::read_to_string(&name).unwrap() == "sleep\n");
+    eventually("the mount namespace is created", || fs::read_to_string(&name).unwrap() == "sleep\n");
     mapper.unmap_all().unwrap();
     let refused = mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap_err().to_string();
-    assert!(refused.contains("disk.0 is still in use through /dev/loop"), "{refused}");
+    assert!(refused.contains("disk.0 is still in use by /dev/loop"), "{refused}");
     copy.kill().and_then(|()| copy.wait()).unwrap();
     mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap();
     assert_eq!(fs::read_to_string(w.at(0).join("inside")).unwrap(), "kept");
@@ -191,7 +192,7 @@ fn two_clones_are_mounted_side_by_side() {
             mapper.map(&vm, disk, &w.at(disk.id.0)).unwrap();
         }
         fs::write(w.at(0).join("only-on-0"), "").unwrap();
-        assert!(!w.at(1).join("only-on-0").exists(), "{filesystem}: both are one");
+        assert!(!w.at(1).join("only-on-0").exists(), "{filesystem}: both mounts show the same filesystem");
         mapper.unmap_all().unwrap();
         w.clean();
     }
@@ -252,10 +253,10 @@ fn read_only_disks_are_not_written() {
     assert!(fs::write(w.at(0).join("new"), "").is_err());
     mapper.unmap_all().unwrap();
     w.clean();
-    assert!(before == fs::read(w.disk(0)).unwrap(), "the image was changed");
+    assert!(before == fs::read(w.disk(0)).unwrap(), "the read-only image was modified");
 }
 
-/// A DOS table with swap, data and root, and a GPT one; entries of fstab by LABEL, UUID and PARTUUID.
+/// Creates a DOS or GPT disk with swap, data and root partitions. Its fstab has entries by LABEL, UUID and PARTUUID.
 fn partitioned(w: &Datastores, path: &Path, table: &str) {
     fs::File::create(path).unwrap().set_len(128 << 20).unwrap();
     let script = format!(
@@ -292,7 +293,7 @@ fn partitioned(w: &Datastores, path: &Path, table: &str) {
     for directory in ["etc", "srv/data", "var/log", "real"] {
         fs::create_dir_all(at.join(directory)).unwrap();
     }
-    // A link that would lead to the host's /etc if it were followed out of the image.
+    // An absolute symlink, which must be resolved inside the image and not on the host.
     symlink("/real", at.join("link")).unwrap();
     let fstab = format!(
         "UUID=none / ext4 defaults 0 1\nLABEL=data /srv/data ext4 defaults 0 2\nUUID={} /link ext4 defaults 0 2\nPARTUUID={} /var/log ext4 defaults 0 2\nLABEL=gone /etc ext4 nofail 0 0\n",
@@ -322,15 +323,15 @@ fn partitions_are_mounted_as_their_fstab_says() {
         let vm = vm("<DISK><DISK_ID>0</DISK_ID></DISK>");
         let mut mapper = w.mapper(&vm);
         mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap();
-        assert!(w.at(0).join("srv/data/of-data").exists(), "{table}: LABEL");
-        assert!(w.at(0).join("real/of-fourth").exists(), "{table}: UUID, through a link");
-        assert!(w.at(0).join("var/log/of-data").exists(), "{table}: PARTUUID");
+        assert!(w.at(0).join("srv/data/of-data").exists(), "{table}: the LABEL entry is not mounted");
+        assert!(w.at(0).join("real/of-fourth").exists(), "{table}: the UUID entry is not mounted through the symlink");
+        assert!(w.at(0).join("var/log/of-data").exists(), "{table}: the PARTUUID entry is not mounted");
         fs::write(w.at(0).join("written"), "").unwrap();
         fs::write(w.at(0).join("var/log/written"), "").unwrap();
-        assert!(w.at(0).join("srv/data/written").exists(), "{table}: one partition, two filesystems");
+        assert!(w.at(0).join("srv/data/written").exists(), "{table}: a partition that is listed twice must be one filesystem");
         assert_eq!(mapper.notes.len(), 1, "{:?}", mapper.notes);
         let refused = wait(mapper.grow(&vm.disks[0], &w.at(0), 500)).unwrap_err();
-        assert!(refused.to_string().contains("partitions"), "{refused}");
+        assert!(refused.to_string().contains("partitioned"), "{refused}");
         mapper.unmap_all().unwrap();
         w.clean();
     }
@@ -367,7 +368,7 @@ fn qcow2_images_with_backing_files() {
         if round == 1 {
             wait(mapper.grow(&vm.disks[0], &w.at(0), 400)).unwrap();
             let space = rustix::fs::statvfs(w.at(0)).unwrap();
-            assert!(space.f_blocks * space.f_frsize > (330 << 20), "the image has not grown in use");
+            assert!(space.f_blocks * space.f_frsize > (330 << 20), "the image did not grow while mounted");
             let exported =
                 |entry: fs::DirEntry| entry.metadata().ok().filter(|m| m.is_file()).map(|m| m.len());
             let size =
@@ -379,8 +380,8 @@ fn qcow2_images_with_backing_files() {
         mapper.unmap_all().unwrap();
         w.clean();
     }
-    assert!(backing == fs::read(&base).unwrap(), "the backing file was changed");
-    // The same, but backed by what is not the VM's: a file of the host, and another image of the datastore.
+    assert!(backing == fs::read(&base).unwrap(), "the backing file was modified");
+    // Backing files that do not belong to the VM are rejected: a host file, and another image in the datastore.
     let other = w.dir.join("ds/1/other");
     fs::copy(&base, &other).unwrap();
     for backing in ["/etc/hostname", other.to_str().unwrap()] {
@@ -388,11 +389,11 @@ fn qcow2_images_with_backing_files() {
         run("qemu-img", &rebase);
         let mut mapper = w.mapper(&vm);
         let error = mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap_err();
-        assert!(error.to_string().contains("neither the VM's nor its image's"), "{error}");
+        assert!(error.to_string().contains("does not belong to the VM or its image"), "{error}");
         w.clean();
     }
-    // A clone with a snapshot as OpenNebula's qcow2 driver lays it out: the directory of snapshots has a link to itself, and
-    // each image names the one before it through that.
+    // Reproduce the layout that OpenNebula's qcow2 driver uses for a clone with a snapshot. The snapshot directory
+    // contains a symlink to itself, through which each image refers to the previous one.
     fs::remove_file(&disk).unwrap();
     let snapshots = w.dir.join("ds/0/7/disk.0.snap");
     fs::create_dir(&snapshots).unwrap();
@@ -425,13 +426,13 @@ fn a_disk_that_a_guest_made_look_like_qcow2_stays_raw() {
     w.clean();
 }
 
-/// A volume as the LVM transfer driver leaves it: a link in the VM's directory to a block device.
+/// The LVM transfer driver creates a symlink to the block device in the VM's directory.
 #[test]
 fn block_devices_behind_a_link() {
     let Some(w) = Datastores::new("block_devices_behind_a_link", &["mkfs.ext4", "losetup"]) else { return };
     let file = w.dir.join("volume");
     image(&w, &file, "ext4", 32);
-    // It stands for a volume, which is not the driver's to remove.
+    // The loop device simulates an LVM volume, which the driver must not remove.
     let volume = LoopDisk::of(&file);
     symlink(&volume.device, w.disk(0)).unwrap();
     let vm = vm("<DISK><DISK_ID>0</DISK_ID><DISK_TYPE>BLOCK</DISK_TYPE><DRIVER>raw</DRIVER></DISK>");
@@ -441,7 +442,7 @@ fn block_devices_behind_a_link() {
     mapper.unmap_all().unwrap();
 }
 
-/// The process ends before each step in turn; what it left is undone by the next, and mapping works then.
+/// Simulates a crash before each step in turn. The next run must undo the leftovers and then be able to map the disks.
 #[test]
 fn a_crash_before_any_step_leaves_nothing() {
     let programs = ["sfdisk", "mkfs.ext4", "qemu-img", "qemu-storage-daemon"];
@@ -457,7 +458,7 @@ fn a_crash_before_any_step_leaves_nothing() {
                  <DISK><DISK_ID>1</DISK_ID><TYPE>fs</TYPE></DISK>");
     let mut steps = 0;
     for crash_at in 0.. {
-        // A panic stands for the crash: nothing of the mapper runs after it but what the kernel would do too.
+        // A panic simulates the crash. Unwinding only closes file descriptors, as the kernel would on exit.
         let mut done = 0;
         let crashed = catch_unwind(AssertUnwindSafe(|| {
             let mut mapper = w.mapper(&vm).observed(|_, _| {
@@ -478,7 +479,7 @@ fn a_crash_before_any_step_leaves_nothing() {
             break;
         }
     }
-    assert!(steps > 12, "only {steps} steps");
+    assert!(steps > 12, "expected more than 12 steps, got {steps}");
     println!("crashed before each of {steps} steps");
 }
 
@@ -486,7 +487,7 @@ fn a_crash_before_any_step_leaves_nothing() {
 fn a_failed_disk_is_undone_at_once() {
     let Some(w) = Datastores::new("a_failed_disk_is_undone_at_once", &["mkfs.ext4"]) else { return };
     image(&w, &w.disk(0), "ext4", 32);
-    // The mountpoint cannot be made: something is in its place.
+    // Make the mount fail by putting a regular file at the mount point.
     fs::create_dir_all(w.dir.join("run/one-7")).unwrap();
     fs::write(w.at(0), "in the way").unwrap();
     let vm = vm("<DISK><DISK_ID>0</DISK_ID></DISK>");

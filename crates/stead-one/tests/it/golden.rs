@@ -1,4 +1,4 @@
-//! Documents as OpenNebula writes them, and hostile ones, with the request to the engine for each.
+//! Golden tests that translate realistic and malicious VM documents into engine requests.
 
 use serde_json::json;
 use std::{collections::BTreeMap, fs, path::Path};
@@ -7,7 +7,7 @@ use stead_one::{
     instance::{self, DOCUMENT_KEY, Facts, HostPci},
 };
 
-/// A host with a profile `big`, a graphics card, an accelerator and a network card.
+/// Describes a host with a profile named `big`, a GPU, an accelerator and a network card.
 fn facts(vm: &document::Vm) -> Facts {
     let pci = |class: &str, graphics, characters: &[&str]| HostPci {
         class: class.into(),
@@ -45,7 +45,7 @@ fn documents_become_instances_or_errors() {
             Ok((vm, kept)) => match instance::wanted(&vm, &kept, &facts(&vm)) {
                 Err(error) => json!({ "vm": vm, "refused": stead_os::chain(&error) }),
                 Ok((mut wanted, notes)) => {
-                    // It is the document itself, packed.
+                    // Check the encoded document separately to keep it out of the snapshot.
                     assert_eq!(wanted.config.remove(DOCUMENT_KEY), Some(instance::encode(&kept)));
                     json!({
                         "request": format!("POST /1.0/instances {}", wanted.name),
@@ -74,10 +74,10 @@ fn a_large_document_is_refused_before_its_end() {
     let large = (&b"<VM><ID>7</ID><NAME>"[..]).chain(std::io::repeat(b'x'));
     let error = stead_one::payload::read(large).unwrap_err();
     assert!(error.to_string().contains("larger than"), "{error}");
-    // Of the allowed size, but all elements.
+    // Within the size limit, but over the node limit.
     let many = format!("<VM>{}</VM>", "<A/>".repeat(1 << 20));
     assert!(document::read(&many).is_err());
-    // Nested as deep as fits.
+    // Nested as deeply as the size limit allows.
     let deep = format!("{}{}", "<VM>".repeat(1 << 20), "</VM>".repeat(1 << 20));
     assert!(document::read(&deep).is_err());
 }

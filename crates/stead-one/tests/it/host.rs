@@ -1,4 +1,4 @@
-//! A host of OpenNebula whose engine is a fake; disks, loop devices and mounts are real.
+//! An OpenNebula test host with a fake engine and real disks, loop devices and mounts.
 
 use std::{
     fs,
@@ -12,7 +12,7 @@ use stead_testkit::{
     host::{Scratch, lacks_root_or_programs, run, skipped},
 };
 
-/// A VM with a device of every kind; `{}` of its texts are what is replaced in turn.
+/// A VM document with one device of every kind. The hostile-input tests replace each of its values in turn.
 pub const VM: &str = "<VM><ID>7</ID><NAME>web</NAME><DEPLOY_ID>one-7</DEPLOY_ID><TEMPLATE><CPU>0.5</CPU><VCPU>1</VCPU>\
 <MEMORY>64</MEMORY><VMID>7</VMID><OS><BOOT>disk0</BOOT></OS>\
 <DISK><DISK_ID>0</DISK_ID><DISK_TYPE>FILE</DISK_TYPE><TYPE>FILE</TYPE><DRIVER>raw</DRIVER><FORMAT>raw</FORMAT>\
@@ -46,7 +46,7 @@ impl Host {
         Self::with(|| Fake::server(Dialect::Incus))
     }
     pub fn with(engine: fn() -> FakeBuilder) -> Self {
-        // Scripts are synchronous: the fake answers from a thread of its own, as long as the test runs.
+        // Scripts block the test thread, so run the fake engine on its own thread for the rest of the test.
         let (give, take) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -86,7 +86,7 @@ impl Host {
     fn canary(&self) -> PathBuf {
         self.dir.join("canary")
     }
-    /// Texts that could mislead a shell, a path or the log.
+    /// Returns values that attempt shell injection, path traversal or log forgery.
     pub fn payloads(&self) -> Vec<String> {
         let canary = self.canary().display().to_string();
         vec![
@@ -98,7 +98,7 @@ impl Host {
             "-oProxyCommand=touch".to_owned(),
         ]
     }
-    /// Runs a script, and looks at everything that may not have happened.
+    /// Runs a script and asserts that it ran no shell command, forged no log line and touched no other VM's files.
     #[track_caller]
     pub fn run(&self, script: &str, arguments: &[&str], stdin: impl Read) -> Answer {
         let arguments: Vec<String> = arguments.iter().map(|a| (*a).to_owned()).collect();
@@ -107,7 +107,7 @@ impl Host {
         let (stdout, stderr) = (String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap());
         let shown: Vec<String> = arguments.iter().map(|a| a.chars().take(80).collect()).collect();
         let case = format!("{script} {shown:?}:\n{stdout}\n{stderr}");
-        assert!(!self.canary().exists(), "a shell was reached: {case}");
+        assert!(!self.canary().exists(), "input was executed by a shell: {case}");
         let mut lines = stderr.split('\n').peekable();
         let mut failed = false;
         while let Some(line) = lines.next() {
@@ -119,13 +119,13 @@ impl Host {
             let ours =
                 ["INFO", "ERROR", "DEBUG"].iter().any(|l| line.starts_with(&format!("{l}: {script}: ")));
             failed |= line.starts_with(&format!("ERROR: {script}: "));
-            assert!(ours || (line.is_empty() && lines.peek().is_none()), "a forged line: {line:?} in {case}");
+            assert!(ours || (line.is_empty() && lines.peek().is_none()), "forged log line {line:?} in {case}");
             assert!(!line.chars().any(char::is_control), "{case}");
             assert!(line.len() < 20_000, "{case}");
         }
         match ending {
             Ending::Failure => {
-                assert!(failed && stderr.contains("ERROR MESSAGE --8<------\n"), "no clear error: {case}");
+                assert!(failed && stderr.contains("ERROR MESSAGE --8<------\n"), "the script failed without an error message: {case}");
                 assert_eq!(stdout, "", "{case}");
             }
             Ending::Success => {}
@@ -133,7 +133,7 @@ impl Host {
         self.only_its_own(&case);
         Answer { ending, stdout, stderr }
     }
-    /// No file but the VM's own is behind a loop device, and the neighbour's is as it was.
+    /// Asserts that only this VM's files are attached to loop devices, and that the other VM's disk is unchanged.
     #[track_caller]
     fn only_its_own(&self, case: &str) {
         for entry in fs::read_dir("/sys/block").unwrap().flatten() {
@@ -142,11 +142,11 @@ impl Host {
             {
                 assert!(
                     Path::new(file.trim()).starts_with(self.dir.join("ds/0/7")),
-                    "{file} is in use: {case}"
+                    "{file} does not belong to the VM but is attached to a loop device: {case}"
                 );
             }
         }
-        assert!(fs::read(self.dir.join("ds/0/8/disk.0")).unwrap() == self.neighbour, "written to: {case}");
+        assert!(fs::read(self.dir.join("ds/0/8/disk.0")).unwrap() == self.neighbour, "another VM's disk was modified: {case}");
     }
     pub fn put_away(&self) {
         let cancelled = self.run("cancel", &["one-7", "host", "7", "host"], io::empty());

@@ -1,5 +1,5 @@
-//! Hostile documents and arguments through the scripts themselves: each field of a VM in turn is something that a
-//! shell, a path or a log could be led astray with.
+//! Runs the scripts with malicious documents and arguments. Each field in turn is replaced by a shell injection, path
+//! traversal or log forgery attempt.
 
 use super::host::{Host, VM, can_run};
 use std::{
@@ -11,7 +11,7 @@ use stead_one::{
     scripts::{SCRIPTS, Stdin},
 };
 
-/// The document's texts as ranges of it.
+/// Returns the byte range of each text node in the document.
 fn texts(document: &str) -> Vec<std::ops::Range<usize>> {
     let tree = roxmltree::Document::parse(document).unwrap();
     tree.descendants().filter(|n| n.is_text()).map(|n| n.range()).collect()
@@ -31,7 +31,7 @@ fn no_field_of_a_document_reaches_a_shell_or_another_vm() {
     for text in texts(VM) {
         for payload in w.payloads() {
             let escaped = payload.replace('&', "&amp;").replace('<', "&lt;").replace('\r', "&#13;");
-            // XML has no place for an escape character.
+            // XML cannot represent the ESC character.
             let escaped = escaped.replace('\u{1b}', "");
             let document = format!("{}{escaped}{}", &VM[..text.start], &VM[text.end..]);
             let answer = w.run("deploy", &deploy, document.as_bytes());
@@ -45,8 +45,8 @@ fn no_field_of_a_document_reaches_a_shell_or_another_vm() {
             }
         }
     }
-    println!("{taken} documents were taken, {refused} refused");
-    assert!(taken > 50 && refused > 100, "{taken} taken, {refused} refused");
+    println!("{taken} documents accepted, {refused} rejected");
+    assert!(taken > 50 && refused > 100, "{taken} documents accepted, {refused} rejected");
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn no_argument_reaches_a_shell_or_another_vm() {
     let action = format!("<VMM_DRIVER_ACTION_DATA><HOST>host</HOST>{VM}</VMM_DRIVER_ACTION_DATA>");
     let checkpoint = w.dir.join("ds/0/7/checkpoint").display().to_string();
     for script in SCRIPTS {
-        // What is good enough for each; hosts that would be called are this one, where nobody answers.
+        // Returns a valid value for each argument. Host names point to localhost, where the SSH call fails.
         let good = |name: &&'static str| match *name {
             "deploy id" => "one-7",
             "deployment file" | "path" | "context path" => "/ds/0/7/x",
@@ -89,7 +89,7 @@ fn no_argument_reaches_a_shell_or_another_vm() {
     }
 }
 
-/// Input that is not a document ends in an error at once, however long it is.
+/// Input that is not a VM document is rejected quickly, regardless of its size.
 #[test]
 fn what_is_no_document_is_refused_in_time() {
     if !can_run("what_is_no_document_is_refused_in_time") {
@@ -102,23 +102,23 @@ fn what_is_no_document_is_refused_in_time() {
     let deep = format!("{}{}", "<VM>".repeat(1 << 19), "</VM>".repeat(1 << 19));
     let wide = format!("<VM>{}</VM>", "<A/>".repeat(1 << 20));
     let cases: Vec<(&str, Box<dyn Read>)> = vec![
-        ("nothing", Box::new(io::empty())),
-        ("blanks", Box::new(&b" \n\t"[..])),
+        ("empty input", Box::new(io::empty())),
+        ("whitespace only", Box::new(&b" \n\t"[..])),
         ("100 MiB of XML", Box::new(large())),
         ("100 MiB of base64", Box::new(packed())),
-        ("without end", Box::new(io::repeat(b'<'))),
+        ("endless input", Box::new(io::repeat(b'<'))),
         ("an entity bomb", Box::new(bomb.as_bytes())),
         (
-            "an entity of a file",
+            "an external file entity",
             Box::new(&b"<!DOCTYPE v [<!ENTITY a SYSTEM \"file:///etc/shadow\">]><VM><ID>&a;</ID></VM>"[..]),
         ),
         ("half a million levels", Box::new(deep.as_bytes())),
         ("a million elements", Box::new(wide.as_bytes())),
         ("not UTF-8", Box::new(&b"<VM><ID>7</ID><NAME>\xff\xfe</NAME></VM>"[..])),
-        ("base64 of what is not UTF-8", Box::new(&b"PFZNPv/+PC9WTT4="[..])),
-        ("a zero byte", Box::new(&b"<VM><ID>7\0</ID></VM>"[..])),
+        ("base64 of invalid UTF-8", Box::new(&b"PFZNPv/+PC9WTT4="[..])),
+        ("a NUL byte", Box::new(&b"<VM><ID>7\0</ID></VM>"[..])),
         ("HTML", Box::new(&b"<html><p>502 Bad Gateway</html>"[..])),
-        ("half a document", Box::new(&VM.as_bytes()[..VM.len() / 2])),
+        ("a truncated document", Box::new(&VM.as_bytes()[..VM.len() / 2])),
     ];
     for (what, stdin) in cases {
         let began = Instant::now();

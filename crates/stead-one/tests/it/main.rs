@@ -1,6 +1,6 @@
-//! The driver from outside: documents, disks of this host, hostile input, monitoring.
+//! Integration tests for the driver: VM documents, disks, malicious input and monitoring.
 //!
-//! `cargo test -p stead-one --test it disks::` selects a module.
+//! To run one module, use for example `cargo test -p stead-one --test it disks::`.
 
 mod disks;
 mod golden;

@@ -1,4 +1,4 @@
-//! Monitoring of many instances: how often the engine is asked, and what is told.
+//! Tests the monitoring output and the number of engine requests for hosts with many instances.
 
 use base64::Engine as _;
 use std::path::Path;
@@ -29,7 +29,7 @@ fn context(run: &Path) -> Context {
     }
 }
 
-/// The kernel's counters of an instance.
+/// Writes fake kernel counters for an instance.
 fn count(run: &Path, id: u64, cpu_ms: u64) {
     counters::write(&run.join("sys"), &format!("one-{id}"), &format!("one-{id}-0"), cpu_ms, id).unwrap();
 }
@@ -41,7 +41,7 @@ fn socket(fake: &Fake) -> std::path::PathBuf {
     }
 }
 
-/// The kernel's counters are read where they are; where one is not, the engine is asked for all, once.
+/// Usage comes from kernel counters. If any counter is missing, one extra request fetches the state of all instances.
 #[tokio::test]
 async fn five_hundred_instances_are_one_request() {
     for (dialect, counted) in [(Dialect::Incus, 500), (Dialect::Lxd, 500), (Dialect::Incus, 499)] {
@@ -59,7 +59,7 @@ async fn five_hundred_instances_are_one_request() {
         }
         let context = context(run.path());
         let rc = Lxdrc { socket: Some(socket(&fake)), ..Lxdrc::default() };
-        // The first call has no earlier reading of CPU time and looks twice.
+        // The first call has no saved CPU reading, so it takes two.
         told(Probe::Monitor, &context, &rc).await;
         fake.set_usage("default", "one-7", Usage { memory_mib: 7, disk_mib: 1, cpu_ns: 1_200_000_000 });
         count(run.path(), 7, 1200);
@@ -68,7 +68,7 @@ async fn five_hundred_instances_are_one_request() {
         let began = std::time::Instant::now();
         let lines = told(Probe::Monitor, &context, &rc).await;
         let took = began.elapsed();
-        println!("{dialect}: 500 instances, {counted} counted here, in {} ms", took.as_millis());
+        println!("{dialect}: reported 500 instances ({counted} with kernel counters) in {} ms", took.as_millis());
         let asked = fake.requests()[before..].to_vec();
         let lists: Vec<&String> = asked.iter().filter(|r| r.contains("/instances")).collect();
         assert_eq!(lists.len(), if counted == 500 { 1 } else { 2 }, "{asked:?}");
@@ -81,7 +81,7 @@ async fn five_hundred_instances_are_one_request() {
         let values = String::from_utf8(values).unwrap();
         assert!(values.starts_with("MEMORY=\"7168\"\n"), "{values}");
         let cpu: f64 = values.split("CPU=\"").nth(1).unwrap().trim_end_matches("\"\n").parse().unwrap();
-        // 200 ms of CPU in at least 200 ms.
+        // The instance used 200 ms of CPU time over at least 200 ms.
         assert!((1.0..=101.0).contains(&cpu), "{cpu}");
         let before = fake.requests().len();
         assert_eq!(told(Probe::Status, &context, &rc).await.lines().count(), 502);

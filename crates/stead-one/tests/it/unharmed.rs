@@ -1,4 +1,4 @@
-//! What scripts must leave alone although it looks like theirs.
+//! Tests that scripts do not damage instances, disks or files that only appear to be theirs.
 
 use super::host::{Host, VM, can_run};
 use std::{
@@ -15,7 +15,7 @@ use stead_testkit::{
 
 const DEPLOY: [&str; 4] = ["/ds/0/7/deployment.0", "host", "7", "host"];
 
-/// Somebody makes an instance of the same name between a deploy's look and its own attempt.
+/// Another client creates an instance with the same name after the deploy has checked that the name is free.
 #[test]
 fn a_deploy_that_fails_removes_only_what_it_made() {
     if !can_run("a_deploy_that_fails_removes_only_what_it_made") {
@@ -28,12 +28,12 @@ fn a_deploy_that_fails_removes_only_what_it_made() {
     w.fake.inject(Fault::Refuse { request, code: 404, message: "Instance not found".into() }, 1);
     let answer = w.run("deploy", &DEPLOY, VM.as_bytes());
     assert_eq!(answer.ending, Ending::Failure);
-    let found = w.fake.whereabouts("default", "one-7").expect("it is still there");
+    let found = w.fake.whereabouts("default", "one-7").expect("the other client's instance must not be deleted");
     assert_eq!(found.1, "Running", "{}", answer.stderr);
     assert!(!answer.stderr.contains("cannot"), "{}", answer.stderr);
 }
 
-/// OpenNebula repeats an action whose answer it did not hear. A disk that was mounted anew would be gone from the instance.
+/// OpenNebula repeats an action if it misses the result. Remounting the disk would remove it from the instance.
 #[test]
 fn a_disk_that_is_attached_stays_as_it_is() {
     if !can_run("a_disk_that_is_attached_stays_as_it_is") {
@@ -56,7 +56,7 @@ fn a_disk_that_is_attached_stays_as_it_is() {
     assert!(mounts[0].is_some() && mounts[0] == mounts[1], "{mounts:?}");
 }
 
-/// The name of a member may lead to a host that has nothing to release: its success would say that the disks are free.
+/// A member name may resolve to the wrong host. A successful release there would wrongly report the disks as free.
 #[test]
 fn only_the_member_that_is_meant_releases() {
     if !can_run("only_the_member_that_is_meant_releases") {
@@ -71,11 +71,11 @@ fn only_the_member_that_is_meant_releases() {
     for other in ["node2", "elsewhere"] {
         let refused = release(other);
         assert_eq!(refused.ending, Ending::Failure);
-        assert!(refused.stderr.contains(&format!("not member {other} ")), "{}", refused.stderr);
+        assert!(refused.stderr.contains(&format!("expected to reach cluster member {other},")), "{}", refused.stderr);
     }
 }
 
-/// A VM's directory that is gone may have been deleted, or its datastore may not be there at the moment.
+/// A missing VM directory can mean that the VM was deleted, or just that its datastore is unmounted.
 #[test]
 fn only_what_is_certainly_deleted_is_cleared() {
     if !can_run("only_what_is_certainly_deleted_is_cleared") {
@@ -91,7 +91,7 @@ fn only_what_is_certainly_deleted_is_cleared() {
         file.is_ok_and(|f| f.set_modified(SystemTime::now() - Duration::from_secs(3600)).is_ok())
     };
 
-    // The datastore is a filesystem of its own, which is unmounted while the VM is stopped.
+    // Put the datastore on its own filesystem and unmount it while the VM is stopped.
     let directory = datastore.to_str().unwrap();
     let aside = w.dir.join("aside");
     run("cp", &["-a", directory, aside.to_str().unwrap()]);
@@ -103,22 +103,22 @@ fn only_what_is_certainly_deleted_is_cleared() {
     fs::remove_dir_all(datastore.join("7")).unwrap();
     for _ in 0..2 {
         look();
-        assert!(is_there() && !age(), "an unmounted datastore looks like a deleted VM");
+        assert!(is_there() && !age(), "an unmounted datastore was mistaken for a deleted VM");
     }
     w.put_away();
 
-    // Deleted: certain at a second look that comes much later, not before.
+    // A deleted VM is cleaned up only after the grace period.
     run("cp", &["-a", aside.join("7").to_str().unwrap(), directory]);
     assert_eq!(w.run("deploy", &DEPLOY, VM.as_bytes()).ending, Ending::Success);
     w.fake.set_status("default", "one-7", "Stopped");
     look();
-    assert!(!age(), "its directory is there");
+    assert!(!age(), "a marker was created although the VM's directory exists");
     fs::remove_dir_all(datastore.join("7")).unwrap();
     for _ in 0..2 {
         look();
         assert!(is_there());
     }
-    // Back again for a moment, it has not been gone all the time.
+    // If the directory reappears briefly, the grace period starts again.
     assert!(age());
     fs::create_dir(datastore.join("7")).unwrap();
     look();
@@ -131,7 +131,7 @@ fn only_what_is_certainly_deleted_is_cleared() {
     assert!(!mark.exists());
 }
 
-/// A guest has powered itself off, and the next deploy cannot succeed.
+/// The guest powered itself off, and the next deploy has an invalid document.
 #[test]
 fn a_deploy_that_cannot_succeed_keeps_the_stopped_instance() {
     if !can_run("a_deploy_that_cannot_succeed_keeps_the_stopped_instance") {
@@ -155,12 +155,12 @@ fn an_ephemeral_instance_is_not_deleted_by_a_restart() {
     w.fake.put_instance("default", "none", &imported, true, Usage::default());
     for script in ["reboot", "reset"] {
         let refused = w.run(script, &["wild", "host", "7", "host"], io::empty());
-        assert!(refused.stderr.contains("which is ephemeral"), "{}", refused.stderr);
+        assert!(refused.stderr.contains("not supported for ephemeral instance"), "{}", refused.stderr);
         assert_eq!(w.fake.whereabouts("default", "wild").unwrap().1, "Running");
     }
 }
 
-/// The checkpoint may say that another host runs the VM.
+/// An unreadable checkpoint might record that the VM is running on another host.
 #[test]
 fn a_checkpoint_of_a_newer_release_stops_a_deploy() {
     if !can_run("a_checkpoint_of_a_newer_release_stops_a_deploy") {

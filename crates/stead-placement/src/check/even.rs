@@ -1,6 +1,5 @@
-//! The imbalance, computed a second time from the definition in docs/placement.md.
-//!
-//! Owns the checker's computation of even shares, which shares no code with the planner's.
+//! Recomputes fair shares and the imbalance from the definitions in docs/placement.md, without sharing code with the
+//! planner.
 
 use super::world::World;
 use crate::{
@@ -9,20 +8,20 @@ use crate::{
 };
 use std::collections::{BTreeMap, HashMap};
 
-/// The even shares of all members.
+/// The fair shares of all members.
 pub struct Even {
-    /// For each member that takes part, the level of its basin, and its even share of each resource.
+    /// For each participating member: the mean utilisation of its balancing set, and its fair share of each resource.
     shares: Vec<Option<(u128, Vec<Option<u128>>)>>,
 }
 
-/// Levels are in millionths.
+/// Utilisation is expressed in parts per million.
 pub const MILLION: u128 = 1_000_000;
 
-/// The load of a resource in a basin, and on a member the part of it that is held there.
+/// An amount of load for each resource.
 type Loads = Vec<u128>;
 
 impl Even {
-    /// Computes the even shares at the beginning.
+    /// Computes the fair shares from the initial placement.
     pub fn new(world: &World<'_>) -> Self {
         let (count, width) = (world.members.len(), world.resources.len());
         let receives = |m: &usize| {
@@ -33,7 +32,8 @@ impl Even {
                 && member.roles.is_disjoint(&world.policy.avoid_roles)
         };
         let receiving: Vec<usize> = (0..count).filter(receives).collect();
-        // An instance with only one possible member is held there; otherwise all its possible members are in one basin.
+        // An instance with only one possible member counts as fixed load there. Otherwise, all its possible members
+        // join one balancing set.
         let mut basin: Vec<usize> = (0..count).collect();
         let mut held: Vec<Loads> = vec![vec![0; width]; count];
         let mut free: Vec<(usize, usize)> = Vec::new();
@@ -41,7 +41,7 @@ impl Even {
         let mut known = HashMap::new();
         let mut held_on = Vec::new();
         for (i, start) in world.start.iter().enumerate() {
-            // Instances with the same requirements have the same possible members.
+            // Instances with the same requirements have the same eligible members, so compute those once.
             let w = &world.instances[i].workload;
             let pools: Vec<_> = w.disk_mib.keys().collect();
             let alike =
@@ -93,7 +93,7 @@ impl Even {
         Self { shares }
     }
 
-    /// The imbalance of one member.
+    /// Returns the imbalance of one member in parts per million.
     pub fn member_ppm(&self, world: &World<'_>, m: usize) -> u64 {
         let Some((scale, row)) = self.shares[m].as_ref().filter(|(scale, _)| *scale > 0) else {
             return MILLION as u64;
@@ -117,7 +117,7 @@ fn weight(world: &World<'_>, r: usize) -> u32 {
     }
 }
 
-/// For one resource in one basin: its weighted mean level, and each member's even share.
+/// Returns the weighted mean utilisation of one resource in one balancing set, and each member's fair share of it.
 fn column(
     world: &World<'_>,
     r: usize,
@@ -143,15 +143,15 @@ fn column(
     (u128::from(weight(world, r)) * (total * MILLION / room) / 100, share)
 }
 
-/// The least integer level at which the members hold the total, with none below its held load. Members whose held load is
-/// above the level are left out one round after another.
+/// Computes the water-filling level: the lowest integer utilisation at which the members hold `total`, given that none
+/// can go below its fixed load. Each round drops the members whose fixed load is above the current level.
 fn water(rows: &[(u128, u128)], total: u128) -> u128 {
     let mut under: Vec<(u128, u128)> = rows.to_vec();
     let mut rest = total;
     loop {
         let room: u128 = under.iter().map(|(usable, _)| usable).sum();
         if room == 0 {
-            // No load is left to spread.
+            // All load is fixed, so there is nothing to distribute.
             return 0;
         }
         let level = (rest * MILLION).div_ceil(room);
@@ -165,7 +165,8 @@ fn water(rows: &[(u128, u128)], total: u128) -> u128 {
             if holds(0) {
                 return 0;
             }
-            // Rounding up may have passed another member's held load.
+            // Rounding up may have crossed another member's fixed load, so step down to the lowest level that still
+            // holds the total.
             return (0..=level).rev().take_while(|level| holds(*level)).last().unwrap_or(level);
         }
         rest -= out.iter().map(|(_, fixed)| fixed).sum::<u128>();

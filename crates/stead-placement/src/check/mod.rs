@@ -1,7 +1,7 @@
-//! Checks a plan move by move against the snapshot, without knowing how it was made.
+//! Verifies a plan by replaying it against the snapshot, one move at a time.
 //!
-//! Owns a second implementation of the rules in docs/placement.md; it shares types with the planner but no code. Does not
-//! judge whether a better plan exists.
+//! This is an independent implementation of the rules in docs/placement.md. It shares types with the planner, but no
+//! code. It does not check whether a better plan exists.
 
 mod even;
 mod world;
@@ -17,12 +17,12 @@ use std::{
 };
 use world::{Pairs, World};
 
-/// A fault in a plan.
+/// An error that the checker found in a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// Number of the move, from 0; none for a fault in the report.
+    /// The zero-based index of the move, or `None` if the error is in the report.
     pub at: Option<usize>,
-    /// Description of the fault.
+    /// A description of the error.
     pub what: String,
 }
 
@@ -35,10 +35,10 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Checks a plan against its snapshot and policy.
+/// Verifies a plan against the snapshot and policy that it was computed from.
 ///
 /// # Errors
-/// All faults of the plan.
+/// Returns every error found in the plan.
 pub fn check(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), Vec<Fault>> {
     let mut faults = Vec::new();
     if let Err(error) = snapshot.check() {
@@ -57,7 +57,7 @@ pub fn check(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), Ve
         earlier.check(step, (i, from, to), &mut wrong);
         let reasons = reasons(&mut world, (i, from, to), &even);
         if step.reasons != reasons {
-            wrong(format!("its reasons should be {reasons:?}, not {:?}", step.reasons));
+            wrong(format!("expected the reasons {reasons:?}, found {:?}", step.reasons));
         }
         let (before_ppm, before) = (peak.ppm(), (world.level_ppm(from), world.level_ppm(to)));
         world.carry(i, to);
@@ -65,27 +65,27 @@ pub fn check(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), Ve
         peak.update(&world, &even, [from, to]);
         if (step.imbalance_before_ppm, step.imbalance_after_ppm) != (before_ppm, peak.ppm()) {
             wrong(format!(
-                "imbalance goes from {before_ppm} to {}, not from {} to {}",
+                "expected the imbalance to change from {before_ppm} to {}, but the plan reports {} to {}",
                 peak.ppm(),
                 step.imbalance_before_ppm,
                 step.imbalance_after_ppm
             ));
         }
         if (step.from_level_ppm, step.to_level_ppm) != ((before.0, after.0), (before.1, after.1)) {
-            wrong("its utilisation levels are wrong".to_owned());
+            wrong("the reported member utilisation is wrong".to_owned());
         }
     }
-    // What is said of the end does not depend on the sums that were kept on the way.
+    // Recompute all totals, so that the final checks do not depend on the incremental updates.
     world.sum_up();
     let end_ppm = Peak::new(&world, &even).ppm();
     report(&world, plan, &begin, (begin_ppm, end_ppm), &mut |what| faults.push(Fault { at: None, what }));
     if faults.is_empty() { Ok(()) } else { Err(faults) }
 }
 
-/// The largest imbalance of any member.
+/// Tracks the highest imbalance of any member.
 struct Peak {
     of: Vec<u64>,
-    /// How many members have each imbalance.
+    /// The number of members at each imbalance value.
     count: BTreeMap<u64, usize>,
 }
 
@@ -116,28 +116,29 @@ impl Peak {
     }
 }
 
-/// Checks that a move is possible now; returns its instance and target, or none if the check cannot go on.
+/// Checks that a move is valid in the current placement. Returns its instance and target, or `None` if the replay
+/// cannot continue.
 fn ready(world: &World<'_>, step: &Move, wrong: &mut impl FnMut(String)) -> Option<(usize, usize)> {
     let (Some(i), Some(to)) = (world.instance(&step.instance), world.member(&step.to.0)) else {
-        wrong(format!("{} or {} does not exist", step.instance, step.to));
+        wrong(format!("instance {} or member {} does not exist", step.instance, step.to));
         return None;
     };
     let (id, instance, from) = (&step.instance, world.instances[i], world.place[i]);
     if world.member(&step.from.0) != Some(from) || from == to {
         let on = &world.members[from].name;
-        wrong(format!("it moves {id} from {} to {}, but {id} is on {on}", step.from, step.to));
+        wrong(format!("the plan moves {id} from {} to {}, but {id} is on {on}", step.from, step.to));
         return None;
     }
     if !world.movable(i) {
-        wrong(format!("{id} cannot or may not be moved"));
+        wrong(format!("{id} must not be moved"));
     }
     if !world.enters(i, to) {
-        wrong(format!("{} may not accept {id}", step.to));
+        wrong(format!("{} is not eligible for {id}", step.to));
     }
     if (step.downtime, step.size_mib, step.at_least_mib)
         != (world.downtime(i), instance.size_mib, instance.at_least_mib)
     {
-        wrong(format!("downtime or size of {id} is wrong"));
+        wrong(format!("the reported downtime or size of {id} is wrong"));
     }
     for (r, resource) in world.resources.iter().enumerate() {
         let (asked, promised) = (world.demand(i, r), world.promised(to, r));
@@ -146,7 +147,7 @@ fn ready(world: &World<'_>, step: &Move, wrong: &mut impl FnMut(String)) -> Opti
             && promised + asked > usable
         {
             wrong(format!(
-                "{} has {usable} of {resource}, {promised} are promised, {id} needs {asked}",
+                "{} lacks {resource}: its capacity is {usable}, {promised} is committed, and {id} needs {asked}",
                 step.to
             ));
         }
@@ -163,11 +164,11 @@ fn ready(world: &World<'_>, step: &Move, wrong: &mut impl FnMut(String)) -> Opti
     Some((i, to))
 }
 
-/// The moves that were checked already, as far as later ones depend on them.
+/// The moves checked so far, indexed for verifying the dependencies of later moves.
 struct Earlier {
-    /// For each member, the moves that left it.
+    /// The moves that left each member.
     left: Vec<Vec<usize>>,
-    /// For each instance, its last move.
+    /// The latest move of each instance.
     last: HashMap<usize, usize>,
     count: usize,
 }
@@ -177,17 +178,17 @@ impl Earlier {
         Self { left: vec![Vec::new(); world.members.len()], last: HashMap::new(), count: 0 }
     }
 
-    /// Checks that a move waits for the moves it depends on.
+    /// Checks that a move's `after` list contains all of its dependencies.
     fn check(&mut self, step: &Move, (i, from, to): (usize, usize, usize), wrong: &mut impl FnMut(String)) {
         let after: HashSet<usize> = step.after.iter().copied().collect();
         for n in self.left[to].iter().filter(|n| !after.contains(n)) {
-            wrong(format!("it does not wait for move {}, which makes room on {}", n + 1, step.to));
+            wrong(format!("missing dependency on move {}, which frees capacity on {}", n + 1, step.to));
         }
         if self.last.get(&i).is_some_and(|n| !after.contains(n)) {
-            wrong(format!("it does not wait for an earlier move of {}", step.instance));
+            wrong(format!("missing dependency on an earlier move of {}", step.instance));
         }
         if after.iter().any(|n| *n >= self.count) {
-            wrong("it waits for a later move".to_owned());
+            wrong("the move depends on a later move".to_owned());
         }
         self.left[from].push(self.count);
         self.last.insert(i, self.count);
@@ -195,7 +196,7 @@ impl Earlier {
     }
 }
 
-/// The purposes of a move.
+/// Computes the reasons that the plan should give for a move.
 fn reasons(world: &mut World<'_>, (i, from, to): (usize, usize, usize), even: &even::Even) -> Vec<Reason> {
     let mut reasons = Vec::new();
     if world.must_leave(i) && world.start[i] == from {
@@ -230,7 +231,7 @@ fn reasons(world: &mut World<'_>, (i, from, to): (usize, usize, usize), even: &e
     reasons
 }
 
-/// The state at the beginning.
+/// The violations in the initial placement.
 struct Begin {
     violations: Vec<Violation>,
     pairs: Vec<Pairs>,
@@ -240,7 +241,7 @@ fn pairs(world: &World<'_>) -> Vec<Pairs> {
     world.rules.iter().map(world::Rule::pairs).collect()
 }
 
-/// Checks the report, and that the plan made nothing worse.
+/// Checks the report, and checks that the plan made nothing worse.
 fn report(
     world: &World<'_>,
     plan: &Plan,
@@ -250,15 +251,15 @@ fn report(
 ) {
     let (report, end, pairs_end) = (&plan.report, world.violations(), pairs(world));
     if world.policy.max_moves.is_some_and(|most| plan.moves.len() > most) {
-        wrong(format!("{} moves are more than the policy allows", plan.moves.len()));
+        wrong(format!("the plan has {} moves, which exceeds max_moves", plan.moves.len()));
     }
     if report.violations != begin.violations {
         let begin = &begin.violations;
-        wrong(format!("the violations at the beginning are {begin:?}, not {:?}", report.violations));
+        wrong(format!("expected the initial violations {begin:?}, found {:?}", report.violations));
     }
     let reported: Vec<&Violation> = report.refusals.iter().map(|r| &r.violation).collect();
     if !reported.iter().copied().eq(&end) {
-        wrong(format!("the violations at the end are {end:?}, not {reported:?}"));
+        wrong(format!("expected the remaining violations {end:?}, found {reported:?}"));
     }
     let before: HashMap<Violation, u64> = begin.violations.iter().map(measured).collect();
     for v in &end {
@@ -283,14 +284,14 @@ fn report(
         .filter(|g| g.pairs_before + g.pairs_after + g.domain_pairs_before + g.domain_pairs_after > 0)
         .collect();
     if report.groups != groups {
-        wrong(format!("the groups are {groups:?}, not {:?}", report.groups));
+        wrong(format!("expected the group reports {groups:?}, found {:?}", report.groups));
     }
     if (report.imbalance.before_ppm, report.imbalance.after_ppm) != (begin_ppm, end_ppm) {
-        wrong(format!("the imbalance goes from {begin_ppm} to {end_ppm}, which differs from the report"));
+        wrong(format!("the imbalance changes from {begin_ppm} to {end_ppm}, which does not match the report"));
     }
     if report.imbalance.bound_ppm > begin_ppm.min(end_ppm) {
         wrong(format!(
-            "the bound of {} is above the imbalance, which goes from {begin_ppm} to {end_ppm}",
+            "the lower bound {} exceeds the actual imbalance, which changes from {begin_ppm} to {end_ppm}",
             report.imbalance.bound_ppm
         ));
     }
@@ -298,14 +299,14 @@ fn report(
     let (total_begin, total_end) = (total(&begin.pairs), total(&pairs_end));
     let repaired = end != begin.violations;
     if !repaired && total_end > total_begin {
-        wrong("groups are worse than before, and no violation was repaired".to_owned());
+        wrong("the plan makes group placement worse without repairing any violation".to_owned());
     }
     if !repaired && total_end == total_begin && end_ppm > begin_ppm {
-        wrong("members are less even than before, and no violation was repaired".to_owned());
+        wrong("the plan increases the imbalance without repairing any violation".to_owned());
     }
 }
 
-/// A violation without its amount, and the amount.
+/// Splits a violation into its identity (with the amount zeroed) and its amount.
 fn measured(v: &Violation) -> (Violation, u64) {
     let mut what = v.clone();
     let amount = match &mut what {

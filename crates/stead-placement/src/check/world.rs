@@ -1,7 +1,7 @@
-//! The cluster while a plan is checked: numbered, with the sums that a move changes, so that each move is checked in a time
-//! that does not depend on the size of the cluster.
+//! The checker's model of the cluster. It implements demands, capacities, eligibility and groups independently of the
+//! planner.
 //!
-//! Owns the second implementation of demands, usable amounts, permissions and groups.
+//! Totals are updated incrementally, so the cost of checking a move does not depend on the cluster's size.
 
 use crate::{
     plan::{Hindrance, Violation},
@@ -14,33 +14,33 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// Pairs of a group's instances that are against its mode: those in one failure domain, and those on one member (of a compact
-/// group: on two). In this order of importance.
+/// Counts the instance pairs that violate a group's mode, most important first: pairs that share a failure domain, then
+/// pairs that share a member (or, for a compact group, that do not).
 pub type Pairs = (u64, u64);
 
-/// The cluster during the check. Members are numbered by name, instances by project and name.
+/// The cluster during replay. Members are indexed in name order, and instances in project and name order.
 pub struct World<'a> {
     pub policy: &'a Policy,
     pub members: Vec<&'a Member>,
     pub instances: Vec<&'a Instance>,
     pub resources: Vec<Resource>,
-    /// The member of each instance at the beginning, and now.
+    /// Each instance's initial member. `place` holds its current member.
     pub start: Vec<usize>,
     pub place: Vec<usize>,
     pub rules: Vec<Rule>,
     member: HashMap<&'a str, usize>,
     instance: HashMap<&'a InstanceId, usize>,
-    /// For each instance, or member, a number for each resource.
+    /// `demand`, `committed` and `usable` have one row per instance or member, and one column per resource.
     demand: Vec<u64>,
     promised: Vec<u64>,
     usable: Vec<Option<u64>>,
     rule_of: Vec<Option<usize>>,
     leaves: Vec<bool>,
-    /// Each member's failure domain.
+    /// The failure domain index of each member.
     domain: Vec<usize>,
 }
 
-/// A group.
+/// A group's placement rule and the current distribution of its instances.
 pub struct Rule {
     pub id: GroupId,
     pub mode: GroupMode,
@@ -49,7 +49,7 @@ pub struct Rule {
     instances: Vec<usize>,
     on: HashMap<usize, u64>,
     within: HashMap<usize, u64>,
-    /// Pairs on one member, and in one failure domain.
+    /// The number of pairs that share a member. `near` counts the pairs that share a failure domain.
     together: u64,
     near: u64,
 }
@@ -124,7 +124,7 @@ impl<'a> World<'a> {
         world
     }
 
-    /// Computes every sum anew from where the instances are.
+    /// Recomputes all totals from the current placement.
     pub fn sum_up(&mut self) {
         let width = self.resources.len();
         self.promised = vec![0; self.members.len() * width];
@@ -143,7 +143,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Puts an instance on a member.
+    /// Moves instance `i` to member `to` and updates the totals.
     pub fn carry(&mut self, i: usize, to: usize) {
         let (from, width) = (std::mem::replace(&mut self.place[i], to), self.resources.len());
         for r in 0..width {
@@ -165,22 +165,22 @@ impl<'a> World<'a> {
         self.member.get(name).copied()
     }
 
-    /// Amount of a resource committed to an instance.
+    /// Returns the amount of resource `r` committed to instance `i`.
     pub fn demand(&self, i: usize, r: usize) -> u64 {
         self.demand[i * self.resources.len() + r]
     }
 
-    /// Amount of a resource promised on a member.
+    /// Returns the amount of resource `r` committed on member `m`.
     pub fn promised(&self, m: usize, r: usize) -> u64 {
         self.promised[m * self.resources.len() + r]
     }
 
-    /// Amount of a resource that a member can promise; none if it is not counted.
+    /// Returns member `m`'s capacity for resource `r`, or `None` if the resource is not tracked there.
     pub fn usable(&self, m: usize, r: usize) -> Option<u64> {
         self.usable[m * self.resources.len() + r]
     }
 
-    /// Whether an instance must leave the member it started on.
+    /// Returns true if the instance must leave its initial member.
     pub fn must_leave(&self, i: usize) -> bool {
         self.leaves[i]
     }
@@ -189,7 +189,7 @@ impl<'a> World<'a> {
         self.rule_of[i].map(|g| &self.rules[g])
     }
 
-    /// How many others of an instance's group are on a member, and in its failure domain.
+    /// Counts the other instances of `i`'s group on member `m`, and in `m`'s failure domain.
     pub fn mates(&self, i: usize, m: usize) -> (u64, u64) {
         let Some(rule) = self.rule(i) else { return (0, 0) };
         let at = self.place[i];
@@ -211,7 +211,8 @@ impl<'a> World<'a> {
         self.resources.iter().map(of).collect()
     }
 
-    /// The limit of an instance, else the measured usage of a container if the policy wants that, else the policy's amount.
+    /// Returns an instance's commitment: its limit if set, otherwise its measured usage if the policy uses that,
+    /// otherwise the policy's default.
     fn asked(&self, i: &Instance) -> Commitment {
         let measured =
             self.policy.unlimited == Unlimited::Measured && i.workload.kind == InstanceKind::Container;
@@ -245,7 +246,7 @@ impl<'a> World<'a> {
         self.resources.iter().map(of).collect()
     }
 
-    /// Utilisation of a member's scarcest resource, in millionths.
+    /// Returns the utilisation of a member's most used resource, in parts per million.
     pub fn level_ppm(&self, m: usize) -> u64 {
         let levels = (0..self.resources.len()).filter_map(|r| {
             let usable = self.usable(m, r).filter(|usable| *usable > 0)?;
@@ -263,7 +264,7 @@ impl<'a> World<'a> {
         text.split(',').map(str::trim).filter(|role| !role.is_empty()).collect()
     }
 
-    /// Why an instance should not be on a member.
+    /// Returns the reasons that member `m` is unsuitable for instance `i`.
     pub fn hindrances(&self, i: usize, m: usize) -> Vec<Hindrance> {
         let (w, member) = (&self.instances[i].workload, self.members[m]);
         let mut why = Vec::new();
@@ -307,7 +308,7 @@ impl<'a> World<'a> {
         why
     }
 
-    /// Whether a member may accept an instance, regardless of room and groups.
+    /// Returns true if member `m` is eligible for instance `i`, ignoring capacity and groups.
     pub fn enters(&self, i: usize, m: usize) -> bool {
         let (w, member) = (&self.instances[i].workload, self.members[m]);
         let open = match member.schedulable {
@@ -334,12 +335,13 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Whether an instance may be moved at all.
+    /// Returns true if the instance is allowed to move.
     pub fn movable(&self, i: usize) -> bool {
         let (instance, m) = (self.instances[i], self.start[i]);
         let (member, drained) = (self.members[m], self.drained(m));
         let pin = instance.workload.settings.get(settings::PIN).map_or("", String::as_str);
-        // What its owner or the engine forbids.
+        // A move that stops the instance would delete it if it is ephemeral, and is forbidden if it allows only live
+        // migration.
         let live = instance.migration == Migration::Live;
         let harmed =
             instance.running && !live && (instance.ephemeral || instance.evacuation == Evacuation::LiveOnly);
@@ -399,7 +401,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Every violation, ordered by instance, by member and resource, by group.
+    /// Returns all violations: misplaced instances, then overloads by member and resource, then groups.
     pub fn violations(&self) -> Vec<Violation> {
         let mut all = Vec::new();
         for (i, place) in self.place.iter().enumerate() {
@@ -436,8 +438,8 @@ impl<'a> World<'a> {
     }
 }
 
-/// The failure domain of each member: that of the member itself, else the first of the policy's cluster groups that it is in;
-/// without either, the member is one.
+/// Assigns a failure domain index to each member. The member's own domain comes first, then the first of the policy's
+/// `domain_groups` that it belongs to. A member with neither forms its own domain.
 fn domains(members: &[&Member], policy: &Policy) -> Vec<usize> {
     let mut number: HashMap<&str, usize> = HashMap::new();
     let mut next = 0..;

@@ -1,10 +1,10 @@
-//! The rules of [`crate::place`] as a Starlark scriptlet for a server's `instances.placement.scriptlet`, so that every
-//! client's instances go where `stead fleet place` would put them.
+//! Generates a Starlark scriptlet for `instances.placement.scriptlet` that applies the rules of [`crate::place()`]
+//! inside the server. Instances from any client are then placed as `stead fleet place` would place them.
 //!
-//! Owns the text. Does not install it on a server, or decide when it must be updated: the text contains the policy and, if
-//! given, the members' sizes.
+//! The scriptlet embeds the policy and, optionally, the members' sizes. The caller must install it, and reinstall it
+//! when those change.
 //!
-//! Servers differ in the functions that a scriptlet may call, and refuse one that calls another function:
+//! Servers expose different functions to scriptlets, and reject a scriptlet that uses an unknown one:
 //!
 //! | server | API extension | instances are visible |
 //! |---|---|---|
@@ -20,25 +20,28 @@ use crate::{
 use serde_json::to_string;
 use std::{collections::BTreeSet, fmt::Write};
 
-/// The API extension of servers that accept a scriptlet.
+/// The API extension that indicates support for placement scriptlets.
 pub const EXTENSION: &str = "instances_placement_scriptlet";
-/// The API extension that lets a scriptlet see instances.
+/// The API extension that lets a scriptlet list instances.
 pub const INSTANCES_EXTENSION: &str = "instances_scriptlet_get_instances";
 
-/// The beginning of every scriptlet written by Stead.
+/// The prefix of every generated scriptlet. It identifies a scriptlet as Stead's.
 pub const HEAD: &str = "# Written by stead from a policy";
 
-/// Data that the server's scriptlets can see.
+/// The data that a server exposes to scriptlets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum View {
-    /// Instances and their members.
+    /// The scriptlet can list instances and their members.
     Instances,
-    /// Only the usage of each member. Groups are ignored, and instances of strict groups are refused.
+    /// The scriptlet sees only each member's resource usage. It ignores preferred groups and rejects instances in
+    /// strict groups.
     MeasuredOnly,
 }
 
-/// The scriptlet of a policy. With a snapshot, the text contains the sizes of its members; other members are asked for
-/// theirs, which takes a request to the member for each instance that is created.
+/// Generates the scriptlet for a policy.
+///
+/// If a snapshot is given, its members' sizes are embedded. The scriptlet queries any other member for its size, which
+/// costs one request per member for each new instance.
 pub fn generate(policy: &Policy, snapshot: Option<&Snapshot>, view: View) -> String {
     let mut members: Vec<&Member> = snapshot.iter().flat_map(|s| &s.members).collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
@@ -116,7 +119,7 @@ fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
     format!("[{}]", names.map(quoted).collect::<Vec<_>>().join(", "))
 }
 
-/// A Starlark string literal: for names, the same as in JSON.
+/// Formats a Starlark string literal. JSON string syntax is valid Starlark for these names.
 fn quoted(text: &str) -> String {
     to_string(text).unwrap_or_default()
 }

@@ -1,5 +1,5 @@
-//! Plans compared with an exact solver, over thousands of small clusters from fixed seeds: how far the peak is from the best
-//! possible one, and how many moves more than the fewest for the same peak a plan takes.
+//! Compares plans with an exact solver on thousands of small, seeded clusters. It measures how far each plan's peak is
+//! from the optimum, and how many more moves the plan uses than the minimum for that peak.
 
 use crate::common::{instance, member};
 use stead_placement::{
@@ -7,10 +7,9 @@ use stead_placement::{
     snapshot::{MemberName, PoolName},
 };
 
-/// How many clusters are planned for.
 const CLUSTERS: u64 = 3_000;
 
-/// Pseudo-random numbers from a seed (SplitMix64).
+/// A seeded SplitMix64 generator.
 struct Random(u64);
 
 impl Random {
@@ -26,7 +25,8 @@ impl Random {
     }
 }
 
-/// A cluster of usual sizes. In every third one, some instances need a pool that only some members have.
+/// Generates a cluster with typical sizes. In every third cluster, some instances need a pool that only two members
+/// have.
 fn cluster(seed: u64) -> Snapshot {
     let random = &mut Random(seed);
     let members = 3 + random.below(2);
@@ -59,7 +59,7 @@ fn cluster(seed: u64) -> Snapshot {
     s
 }
 
-/// The cluster as numbers: memory and processors.
+/// An exact solver that considers only memory and CPU.
 struct Exact {
     usable: Vec<[f64; 2]>,
     demand: Vec<[f64; 2]>,
@@ -96,7 +96,7 @@ impl Exact {
         Self { may: may.collect(), usable, demand, start, even, order }
     }
 
-    /// The imbalance that a member with this load has; infinite if there is no room for it.
+    /// Returns the imbalance of member `m` with the load `used`, or infinity if the load does not fit.
     fn level(&self, m: usize, used: [f64; 2]) -> f64 {
         let scale = self.even[0].max(self.even[1]);
         let of = |r: usize| match used[r] > self.usable[m][r] {
@@ -106,7 +106,7 @@ impl Exact {
         of(0).max(of(1))
     }
 
-    /// The lowest peak of any placement.
+    /// Returns the lowest peak imbalance of any placement.
     fn peak(&self) -> f64 {
         let mut best = f64::INFINITY;
         self.lower(0, &mut vec![[0.0; 2]; self.usable.len()], 1.0, &mut best);
@@ -126,7 +126,7 @@ impl Exact {
         }
     }
 
-    /// The fewest moves to a placement with at most this peak.
+    /// Returns the minimum number of moves to a placement whose peak is at most `peak`.
     fn fewest(&self, peak: f64) -> usize {
         let mut best = usize::MAX;
         self.fewer(0, &mut vec![[0.0; 2]; self.usable.len()], peak + 1e-4, 0, &mut best);
@@ -150,7 +150,7 @@ impl Exact {
     }
 }
 
-/// What so many per cent of the values do not exceed.
+/// Returns the given percentile of the values.
 fn at(percent: usize, all: &mut [f64]) -> f64 {
     all.sort_by(f64::total_cmp);
     all[(all.len() - 1) * percent / 100]
@@ -162,20 +162,20 @@ fn an_exact_solver_is_hardly_better() {
     let (mut peaks, mut moves, mut sums) = (Vec::new(), Vec::new(), (0, 0));
     for seed in 0..CLUSTERS {
         let s = cluster(seed);
-        let made = plan(&s, &p).expect("a snapshot without contradictions");
-        check(&s, &p, &made).expect("the checker agrees");
+        let made = plan(&s, &p).expect("the snapshot is valid");
+        check(&s, &p, &made).expect("the plan passes the checker");
         let exact = Exact::new(&s, &p);
         let peak = made.report.imbalance.after_ppm as f64 / 1e6;
         peaks.push(peak / exact.peak());
         let fewest = exact.fewest(peak);
-        assert!(made.moves.len() >= fewest, "seed {seed}: the exact solver is not exact");
+        assert!(made.moves.len() >= fewest, "seed {seed}: the plan uses fewer moves than the solver's minimum");
         moves.push(made.moves.len() as f64 / fewest.max(1) as f64);
         sums = (sums.0 + made.moves.len(), sums.1 + fewest);
     }
     let of = |all: &mut [f64]| [50, 90, 95, 99, 100].map(|percent| at(percent, all));
     let (peaks, moves) = (of(&mut peaks), of(&mut moves));
-    println!("50, 90, 95, 99 and 100 %: peak {peaks:.3?}, moves {moves:.2?}; {} moves of {}", sums.0, sums.1);
-    assert!(peaks[4] <= 1.02, "a peak is {} of the best possible one", peaks[4]);
-    assert!(sums.0 * 100 <= sums.1 * 115, "{} moves where {} are enough", sums.0, sums.1);
-    assert!(moves[1] <= 1.15, "a tenth of the plans takes {} times the fewest moves", moves[1]);
+    println!("percentiles 50, 90, 95, 99, 100: peak ratio {peaks:.3?}, move ratio {moves:.2?}; {} moves in total, optimum {}", sums.0, sums.1);
+    assert!(peaks[4] <= 1.02, "the worst peak is {} times the optimum", peaks[4]);
+    assert!(sums.0 * 100 <= sums.1 * 115, "the plans use {} moves, but {} would be enough", sums.0, sums.1);
+    assert!(moves[1] <= 1.15, "the 90th percentile plan uses {} times the minimum number of moves", moves[1]);
 }

@@ -1,4 +1,4 @@
-//! Plans: scenarios, properties over random clusters, batches of new instances.
+//! Integration tests for placement: scenarios, property tests on random clusters, and batches of new instances.
 
 mod common;
 mod exact;

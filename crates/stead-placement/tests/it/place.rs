@@ -1,4 +1,4 @@
-//! Batches of new instances, compared with an exhaustive search.
+//! Compares the placement of new instances with an exhaustive search.
 
 use crate::common::{Oracle, policy, snapshot, workloads};
 use proptest::prelude::*;
@@ -11,7 +11,7 @@ use stead_placement::{
     snapshot::{Amounts, Evacuation, Instance, Migration, Workload},
 };
 
-/// The cluster with the batch on its first member, for the oracle.
+/// Adds the batch to the cluster's first member, so that the oracle can index it.
 fn with(s: &Snapshot, batch: &[Workload]) -> Snapshot {
     let mut all = s.clone();
     all.instances.extend(batch.iter().map(|w| Instance {
@@ -31,8 +31,8 @@ fn with(s: &Snapshot, batch: &[Workload]) -> Snapshot {
     all
 }
 
-/// Whether the chosen instances of the batch can be on the members given by `at`, which covers the whole cluster.
-/// Instances of the batch that are not chosen do not count.
+/// Returns true if the `chosen` new instances may be on the members given in `at`, which covers the entire cluster. The
+/// rest of the batch is ignored.
 fn allowed(oracle: &Oracle<'_>, at: &[usize], old: usize, chosen: &[usize]) -> bool {
     let there = |i: usize| i < old || chosen.contains(&i);
     let used = |m: usize| {
@@ -63,7 +63,7 @@ fn allowed(oracle: &Oracle<'_>, at: &[usize], old: usize, chosen: &[usize]) -> b
     })
 }
 
-/// Whether all chosen instances can be placed.
+/// Returns true if there is any valid placement of the `chosen` instances.
 fn any_way(oracle: &Oracle<'_>, old: usize, chosen: &[usize]) -> bool {
     let members = oracle.members.len();
     (0..members.pow(chosen.len() as u32)).any(|way| {
@@ -78,7 +78,7 @@ fn any_way(oracle: &Oracle<'_>, old: usize, chosen: &[usize]) -> bool {
 }
 
 fn placed(s: &Snapshot, p: &Policy, batch: &[Workload]) -> Placement {
-    place(s, p, batch).expect("a snapshot without contradictions")
+    place(s, p, batch).expect("the snapshot is valid")
 }
 
 proptest! {
@@ -91,14 +91,14 @@ proptest! {
         let (all, old) = (with(&s, &batch), s.instances.len());
         let oracle = Oracle::new(&all, &p);
         let number = |id| old + batch.iter().position(|w| w.id == id).unwrap();
-        // Placed instances are on members that may accept them.
+        // Every placed instance must be on an eligible member.
         let mut at = oracle.start().to_vec();
         let chosen: Vec<usize> = made.placed.iter().map(|x| number(x.instance.clone())).collect();
         for (x, i) in made.placed.iter().zip(&chosen) {
             at[*i] = all.members.iter().position(|m| m.name == x.member).unwrap();
         }
         prop_assert!(allowed(&oracle, &at, old, &chosen), "{made:#?}");
-        // A strictly compact group is placed as one lot.
+        // A strictly compact group is placed as one unit.
         let lot = |i: usize| -> Vec<usize> {
             let strict = oracle.groups.iter().find(|(_, mode, strength, of)| {
                 of.contains(&i) && (*mode, *strength) == (GroupMode::Compact, GroupStrength::Strict)
@@ -116,7 +116,8 @@ proptest! {
             .collect();
         let impossible: BTreeSet<usize> = everything.iter().copied().filter(|i| !placeable.contains(i)).collect();
         prop_assert_eq!(reported, impossible, "{:#?}", made);
-        // The rest is placed if it can be placed together; otherwise the verdict says that it cannot.
+        // The remaining instances must all be placed if they fit together. Otherwise the verdict must report the
+        // conflict.
         let together = any_way(&oracle, old, &placeable);
         let left: Vec<_> = made.refused.iter().filter(|r| r.verdict != Verdict::Impossible).collect();
         prop_assert_eq!(left.is_empty(), together, "{:#?}", made);

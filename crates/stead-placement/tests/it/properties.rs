@@ -1,4 +1,4 @@
-//! Properties of every plan, over random clusters; verdicts of impossibility are compared with an exhaustive search.
+//! Property tests for plans on random clusters. "Impossible" verdicts are verified by exhaustive search.
 
 use crate::common::{Oracle, Wrong, policy, snapshot};
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ use stead_placement::{
 };
 
 fn planned(s: &Snapshot, p: &Policy) -> Plan {
-    let made = plan(s, p).expect("a snapshot without contradictions");
+    let made = plan(s, p).expect("the snapshot is valid");
     if let Err(faults) = check(s, p, &made) {
         let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
         panic!("{}\nplan: {made:#?}", faults.join("\n"));
@@ -51,7 +51,7 @@ proptest! {
         prop_assert!(made.moves.len() <= most);
     }
 
-    /// Moves that run at the same time, as `after` permits, never need more room than there is.
+    /// Running moves concurrently, as far as `after` allows, never exceeds a member's capacity.
     #[test]
     fn what_does_not_wait_can_run_at_once(s in snapshot(2..=6, 4..=30), p in policy(), order in any::<u64>()) {
         let made = planned(&s, &p);
@@ -82,7 +82,7 @@ proptest! {
                 continue;
             }
             begun[n] = true;
-            // During the move the instance counts on both members.
+            // While it is moving, an instance counts on both members.
             let to = &made.moves[n].to;
             let member = s.members.iter().find(|m| m.name == *to).unwrap();
             let mut used: u64 = 0;
@@ -104,7 +104,6 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Compared with an exhaustive search.
     #[test]
     fn impossible_is_impossible_and_what_can_be_repaired_is(s in snapshot(1..=4, 1..=5), p in policy()) {
         let made = planned(&s, &p);
@@ -125,11 +124,12 @@ proptest! {
                 Verdict::NotFound => prop_assert!(false, "a small case was not searched exhaustively: {refusal}"),
             }
         }
-        // No placement is more even than the bound says.
+        // No placement may have a lower imbalance than the reported bound.
         let least = reachable
             .keys()
             .map(|at| {
-                // An instance that must leave counts on its target, so the measure does not change when it leaves.
+                // A misplaced instance is already counted on its target, so the fair shares stay the same after it
+                // moves.
                 plan(&oracle.snapshot(at), &p).unwrap().report.imbalance.before_ppm
             })
             .min()
@@ -138,8 +138,8 @@ proptest! {
     }
 }
 
-/// Small clusters check that the proofs without a search are right; this test checks that they are found in a cluster too
-/// large for an exhaustive search.
+/// The property tests show that the search-free proofs are sound. This test shows that they are applied in a cluster
+/// that is too large for exhaustive search.
 #[test]
 fn large_clusters_report_what_is_impossible() {
     let mut s = Snapshot {

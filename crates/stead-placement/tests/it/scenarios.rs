@@ -1,4 +1,4 @@
-//! Full plans of clusters that are easy to understand.
+//! Snapshot tests of complete plans for small, hand-written clusters.
 
 use crate::common::{instance, member};
 use stead_placement::{
@@ -9,12 +9,12 @@ use stead_placement::{
 };
 
 fn planned(s: &Snapshot, p: &Policy) -> Plan {
-    let made = plan(s, p).expect("a snapshot without contradictions");
-    check(s, p, &made).expect("the checker agrees");
+    let made = plan(s, p).expect("the snapshot is valid");
+    check(s, p, &made).expect("the plan passes the checker");
     made
 }
 
-/// A plan as lines: the moves with their reasons, the refusals, the findings, then the imbalance.
+/// Formats a plan as text: moves with their reasons, refusals, findings and the imbalance.
 fn lines(made: &Plan) -> String {
     let mut out = String::new();
     for m in &made.moves {
@@ -38,7 +38,7 @@ fn lines(made: &Plan) -> String {
     )
 }
 
-/// Members by memory in GiB, and instances by (member, memory in GiB); disks and processors do not matter.
+/// Builds a cluster from member sizes in GiB and `(member, GiB)` instances. Only memory is a constraint.
 fn cluster(members: &[u64], instances: &[(usize, u64)]) -> Snapshot {
     Snapshot {
         members: members.iter().enumerate().map(|(n, gib)| member(n, gib << 10, 64_000)).collect(),
@@ -74,7 +74,7 @@ fn ten_instances_piled_on_one_member() {
     insta::assert_snapshot!(lines(&planned(&s, &quiet)), @"imbalance 1.00 -> 1.00, bound 1.00");
 }
 
-/// Two full members exchange instances by way of a third member with room.
+/// Two full members swap instances through a third member that has spare capacity.
 #[test]
 fn an_exchange_goes_by_a_third_member() {
     let mut s = cluster(&[8, 8, 8], &[(0, 8), (1, 8), (2, 1)]);
@@ -142,7 +142,8 @@ fn what_cannot_be_moved_counts_against_nobody() {
     insta::assert_snapshot!(lines(&planned(&s, &Policy::default())), @"imbalance 1.01 -> 1.01, bound 1.01");
 }
 
-/// n1 could be repaired with the room that draining n0 needs too, so its overload is not impossible to repair.
+/// The overload on n1 could be repaired with the capacity that draining n0 uses, so it must not be reported as
+/// impossible.
 #[test]
 fn what_only_a_choice_leaves_is_not_called_impossible() {
     let s = cluster(&[8, 8, 12], &[(0, 9), (1, 7), (1, 7), (0, 9), (0, 9)]);
@@ -157,8 +158,7 @@ fn what_only_a_choice_leaves_is_not_called_impossible() {
     ");
 }
 
-/// Of three instances on one member, those whose stop would destroy them stay; one that can be moved live, or is stopped
-/// anyway, does not.
+/// Stopping an ephemeral instance deletes it, so it moves only if it supports live migration or is already stopped.
 #[test]
 fn ephemeral_instances_are_moved_only_live() {
     let mut s = cluster(&[16, 16, 16], &[(0, 2), (0, 2), (0, 2), (0, 2)]);
@@ -183,17 +183,17 @@ fn ephemeral_instances_are_moved_only_live() {
     imbalance 1.00 -> 1.00, bound 1.00
     ");
 
-    // A plan that moves one all the same is refused, whoever made it.
+    // The checker rejects any plan that moves such an instance.
     s.instances[0].ephemeral = false;
     let harmful = planned(&s, &drain);
     assert!(harmful.moves.iter().any(|m| m.instance == s.instances[0].workload.id));
     s.instances[0].ephemeral = true;
     let faults = check(&s, &drain, &harmful).unwrap_err();
-    assert!(faults.iter().any(|f| f.what.contains("i0 cannot or may not be moved")), "{faults:?}");
+    assert!(faults.iter().any(|f| f.what.contains("i0 must not be moved")), "{faults:?}");
 }
 
-/// An evacuated member is drained: what its evacuation stopped counts as running, and leaves; what is to be stopped rather
-/// than moved stays.
+/// When an evacuated member is drained, instances that the evacuation stopped count as running and are moved. Instances
+/// with `cluster.evacuate=stop` stay.
 #[test]
 fn what_an_evacuation_stopped_leaves_and_what_is_to_stay_stays() {
     let mut s = cluster(&[16, 16, 16], &[(0, 4), (0, 4), (0, 4), (1, 4)]);
@@ -215,7 +215,7 @@ fn what_an_evacuation_stopped_leaves_and_what_is_to_stay_stays() {
     refused: i1 should not be on n0, which is being drained: impossible: its cluster.evacuate has it stay on its member
     imbalance 1.00 -> 1.33, bound 1.00
     ");
-    // In an ordinary plan too.
+    // The same settings apply when balancing without a drain.
     s.members[0].state = MemberState::Online;
     for i in &mut s.instances[..3] {
         (i.running, i.resumes) = (true, false);
@@ -226,7 +226,7 @@ fn what_an_evacuation_stopped_leaves_and_what_is_to_stay_stays() {
     ");
 }
 
-/// A member that would refuse an instance is gone round.
+/// The planner avoids a member on which the engine would reject the instance.
 #[test]
 fn a_member_that_is_barred_to_an_instance_is_gone_round() {
     let mut s = cluster(&[16, 16, 16], &[(0, 8), (0, 8), (2, 2)]);
@@ -253,7 +253,7 @@ fn a_member_that_is_barred_to_an_instance_is_gone_round() {
     ");
 }
 
-/// Nothing is known of an offline member but that it is offline: that is said, and the others are planned for.
+/// An offline member is reported as a finding, and the remaining members are still balanced.
 #[test]
 fn an_offline_member_is_named_and_the_others_are_planned_for() {
     let mut s = cluster(&[16, 16, 0], &[(0, 4), (0, 4), (2, 4), (2, 4)]);
@@ -274,7 +274,7 @@ fn an_offline_member_is_named_and_the_others_are_planned_for() {
     ");
 }
 
-/// Four members in two racks: two instances on different members of one rack are not spread yet.
+/// With four members in two racks, two instances on different members of the same rack still need to be spread.
 #[test]
 fn groups_are_spread_across_failure_domains_first() {
     let mut s = cluster(&[16, 16, 16, 16], &[(0, 4), (1, 4), (2, 4), (3, 4)]);
@@ -288,7 +288,8 @@ fn groups_are_spread_across_failure_domains_first() {
     i2: n2 -> n0 (balance) after [0]
     imbalance 1.00 -> 1.00, bound 1.00
     ");
-    // The same from cluster groups. Three are divided evenly, but cannot each have a domain.
+    // Define the same domains through cluster groups. Three instances are split as evenly as possible across two
+    // domains.
     for (n, m) in s.members.iter_mut().enumerate() {
         m.domain = None;
         m.cluster_groups.insert(format!("rack{}", n / 2));
@@ -308,7 +309,7 @@ fn groups_are_spread_across_failure_domains_first() {
     ");
 }
 
-/// Thirty pairs, all of whose instances are in one of two racks, are all spread.
+/// Thirty two-instance groups all start in one of two racks, and every one ends up spanning both.
 #[test]
 fn no_pair_is_left_in_one_rack() {
     let mut s = cluster(&[16; 10], &[]);
@@ -326,7 +327,7 @@ fn no_pair_is_left_in_one_rack() {
     assert!(made.report.groups.iter().all(|g| (g.pairs_after, g.domain_pairs_after) == (0, 0)), "{made:#?}");
 }
 
-/// Where the other rack has no room, instances are exchanged.
+/// If the other rack is full, the planner swaps instances.
 #[test]
 fn full_members_exchange_instances_for_the_sake_of_groups() {
     let mut s = cluster(&[16; 4], &[(0, 4), (1, 4), (2, 2), (3, 2)]);
@@ -335,7 +336,7 @@ fn full_members_exchange_instances_for_the_sake_of_groups() {
     }
     group(&mut s.instances[0], "web", "spread", "strict");
     group(&mut s.instances[1], "web", "spread", "strict");
-    // What is left free: 2 GiB on each member.
+    // Fill each member until 2 GiB is free.
     for (n, gib) in [(0, 10), (1, 10), (2, 12), (3, 12)] {
         let mut full = instance(10 + n, n, gib << 10, 0);
         full.pinned = true;
@@ -348,7 +349,7 @@ fn full_members_exchange_instances_for_the_sake_of_groups() {
     ");
 }
 
-/// A container without limits counts what it uses, a virtual machine what the engine gives it.
+/// A container without limits is sized by its measured usage, and a virtual machine by the engine's default size.
 #[test]
 fn what_containers_use_counts() {
     let mut s = cluster(&[16, 16], &[(0, 0), (0, 0), (0, 0), (0, 0)]);

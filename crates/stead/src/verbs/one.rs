@@ -1,4 +1,4 @@
-//! `stead one`: the way into the OpenNebula driver.
+//! Implements `stead one`, the entry point of the OpenNebula driver.
 
 use crate::{
     Context, Output,
@@ -22,10 +22,10 @@ use stead_one::{
     scripts::{self, Script},
 };
 
-/// What is mounted and running; gone after a reboot, as that is.
+/// The driver's runtime directory. It tracks mounts and consoles, so it must not survive a reboot.
 const RUN: &str = "/run/stead-one";
 
-/// The OpenNebula driver: install it, check a host, run its scripts.
+/// Install, check and run the OpenNebula driver.
 #[derive(Debug, Args)]
 #[command(after_help = scripts::help())]
 pub struct One {
@@ -35,62 +35,62 @@ pub struct One {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Install the driver's scripts and probes in OpenNebula's remotes. Run it again at any time.
+    /// Install the driver's scripts and probes into OpenNebula's remotes directory. It is safe to run again.
     ///
     /// Example: stead one install --remotes /var/lib/one/remotes --program /usr/local/bin/stead
     Install(Install),
-    /// Remove the scripts and probes, and restore what was there before.
+    /// Remove the driver's scripts and probes, and restore the files that they replaced.
     Uninstall(Uninstall),
-    /// Check whether this host has what the driver needs.
+    /// Check that this host meets the driver's requirements.
     Check(Check),
-    /// Run one script, as OpenNebula calls it; `stead one NAME ARGUMENTS…` is the same.
+    /// Run a driver script or monitoring probe. `stead one NAME ARGUMENTS…` is a shorthand for this.
     Run(Call),
-    /// A script by its name.
+    /// Run the driver script with the given name.
     #[command(external_subcommand)]
     Named(Vec<OsString>),
-    /// Supervise the console of one VM (started by its deploy).
+    /// Run a VM's VNC console server (started automatically by deploy).
     #[command(hide = true)]
     Console {
-        /// The directory of its files.
+        /// The directory that contains the console's configuration.
         directory: PathBuf,
     },
 }
 
 #[derive(Debug, Args)]
 struct Install {
-    /// OpenNebula's remotes: /var/lib/one/remotes on the frontend, /var/tmp/one on a host.
+    /// OpenNebula's remotes directory: /var/lib/one/remotes on the frontend, or /var/tmp/one on a host.
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     remotes: PathBuf,
-    /// Where this program is on the hosts [default: the same path as here]
+    /// Path of the stead binary on the hosts [default: the path of this binary]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     program: Option<PathBuf>,
-    /// Use the probe layout of OpenNebula 5.8 and 5.10 (deprecated: the layout is detected).
+    /// Use the probe layout of OpenNebula 5.8 and 5.10 (deprecated: the layout is detected automatically).
     #[arg(long)]
     old: bool,
 }
 
 #[derive(Debug, Args)]
 struct Uninstall {
-    /// OpenNebula's remotes.
+    /// OpenNebula's remotes directory.
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     remotes: PathBuf,
-    /// Deprecated: scripts are removed whichever program they call.
+    /// Deprecated and ignored: scripts are removed regardless of the binary that they run.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     program: Option<PathBuf>,
-    /// Deprecated: probes are removed in both layouts.
+    /// Deprecated and ignored: probes are removed from both layouts.
     #[arg(long)]
     old: bool,
 }
 
 #[derive(Debug, Args)]
 struct Check {
-    /// Where OpenNebula's remotes are on this host.
+    /// OpenNebula's remotes directory on this host.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp/one", value_hint = ValueHint::DirPath)]
     remotes: PathBuf,
-    /// The driver.
+    /// The driver name that OpenNebula uses for this host.
     #[arg(long, value_enum, ignore_case = true, default_value = "lxd")]
     driver: Driver,
-    /// Print JSON.
+    /// Print the results as JSON.
     #[arg(long)]
     json: bool,
 }
@@ -112,25 +112,25 @@ impl Driver {
 
 #[derive(Debug, Args)]
 struct Call {
-    /// The path it was called by, which determines the driver and its configuration.
+    /// The path through which the script was invoked. It selects the driver and its configuration.
     #[arg(long, value_name = "FILE")]
     script: Option<PathBuf>,
-    /// The socket of the ssh agent that OpenNebula forwards, which sudo drops from the environment.
+    /// The socket of the SSH agent that OpenNebula forwards. It is needed because sudo drops SSH_AUTH_SOCK.
     #[arg(long, value_name = "SOCKET")]
     ssh_agent: Option<PathBuf>,
-    /// Its name: deploy, shutdown, …, or a probe's.
+    /// The name of the script or probe, such as deploy or shutdown.
     name: String,
-    /// Its arguments.
+    /// The arguments to pass to the script.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<OsString>,
 }
 
-/// The script that this program was called as, by a link with its name.
+/// Returns the script to run if the binary was invoked through a link named after one.
 pub fn called_as(argument: &Path) -> Option<&'static Script> {
     Script::find(argument.file_name()?.to_str()?)
 }
 
-/// Runs a script under whose name this program was called; gives the exit code.
+/// Runs the script that the binary was invoked as, and returns the exit code.
 pub fn run_as(
     script: &Script,
     path: PathBuf,
@@ -153,8 +153,8 @@ impl Run for One {
                 let name = words.next().unwrap_or_default().to_string_lossy().into_owned();
                 if !scripts::is_known(&name) {
                     return Err(Error::bad_input_hint(
-                        format!("there is no script {name:?}"),
-                        "see `stead one --help`",
+                        format!("unknown script {name:?}"),
+                        "run `stead one --help` to list the scripts",
                     ));
                 }
                 let call = Call { script: None, ssh_agent: None, name, arguments: words.collect() };
@@ -172,7 +172,8 @@ impl Run for One {
                     .is_none_or(|path| path.starts_with('-') || path.contains(char::is_control))
                 {
                     return Err(Error::bad_input(format!(
-                        "--program {program:?} must be UTF-8, have no control characters, and not start with a dash"
+                        "invalid --program {program:?}: the path must be UTF-8, must not contain control \
+                         characters, and must not start with a dash"
                     )));
                 }
                 let found = match args.old {
@@ -185,19 +186,20 @@ impl Run for One {
                 let lines = changed.iter().map(|change| match change {
                     Change::Installed(path) => format!("installed {}\n", path.display()),
                     Change::SetAside { from, to } => {
-                        format!("set aside {} (now {})\n", from.display(), to.display())
+                        format!("backed up {} to {}\n", from.display(), to.display())
                     }
                 });
-                list(app, lines.collect(), "everything is installed already")
+                list(app, lines.collect(), "the driver is already installed and up to date")
             }
             Verb::Uninstall(args) => {
                 if args.old || args.program.is_some() {
                     app.output
-                        .note("warning: --old and --program are deprecated: every installation is removed");
+                        .note("warning: --old and --program are deprecated and ignored; all installed driver \
+                         files are removed");
                 }
                 let removed = install::uninstall(&remotes(context, &args.remotes)?)?;
                 let lines = removed.iter().map(|path| format!("removed {}\n", path.display()));
-                list(app, lines.collect(), "nothing of the driver is installed")
+                list(app, lines.collect(), "the driver is not installed")
             }
             Verb::Check(args) => check_host(app, &args),
         }
@@ -212,12 +214,13 @@ fn list(app: &App, mut text: String, nothing: &str) -> Result<Exit> {
     Ok(Exit::SUCCESS)
 }
 
-/// A directory that does not exist is a mistyped one: OpenNebula makes its remotes.
+/// Resolves the remotes directory, which must already exist. OpenNebula creates it, so a missing directory is probably
+/// a typo.
 fn remotes(context: &Context, given: &Path) -> Result<PathBuf> {
     let remotes = context.absolute(given);
     match remotes.is_dir() {
         true => Ok(remotes),
-        false => Err(Error::bad_input(format!("there is no directory {}", given.display()))),
+        false => Err(Error::bad_input(format!("remotes directory {} not found", given.display()))),
     }
 }
 
@@ -239,17 +242,17 @@ fn run_script(context: &Context, output: &Output, call: Call) -> Result<Exit> {
     let needs_root = !script.is_some_and(|s| s.on_frontend);
     if needs_root && !context.is_root {
         let error = Command::new("sudo").args(by_sudo(&caller, &call.name, &call.arguments)).exec();
-        // OpenNebula reads this one, too.
+        // Report the failure in OpenNebula's log format, like any other script error.
         Log::new(script.map_or("stead one", |s| s.name), output.err()).failure(&NoSudo(error));
         return Ok(Exit::FAILURE);
     }
-    // What is not text is none of the protocol's words: it is refused as what it looks like.
+    // A lossy conversion is safe: no valid argument contains invalid UTF-8, so the script rejects it.
     let arguments: Vec<String> = call.arguments.iter().map(|a| a.to_string_lossy().into_owned()).collect();
     let ending = scripts::run_named(&call.name, &arguments, &caller, io::stdin(), output.out(), output.err());
     Ok(Exit(ending.code()))
 }
 
-/// The arguments of sudo: the same call by root. What sudo drops from the environment goes along as options.
+/// Builds the sudo arguments that rerun this call as root. Environment values that sudo drops are passed as options.
 fn by_sudo(caller: &Caller, name: &str, arguments: &[OsString]) -> Vec<OsString> {
     let mut words: Vec<OsString> = vec!["-n".into(), "--".into(), caller.program.clone().into()];
     words.extend(["one", "run"].map(OsString::from));
@@ -261,7 +264,7 @@ fn by_sudo(caller: &Caller, name: &str, arguments: &[OsString]) -> Vec<OsString>
     words
 }
 
-/// The scripts need root, and there is no way to it.
+/// The scripts require root, and sudo could not be executed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot run sudo")]
 struct NoSudo(#[source] io::Error);
@@ -272,7 +275,7 @@ fn check_host(app: &App, args: &Check) -> Result<Exit> {
     let caller = caller(&app.context, Some(script));
     let (rc, unknown) = lxdrc::load(&caller.lxdrc())?;
     for key in unknown {
-        app.output.note(format_args!("note: {}: unknown key {key}", caller.lxdrc().display()));
+        app.output.note(format_args!("note: {}: ignoring unknown key {key}", caller.lxdrc().display()));
     }
     let found = app.wait(async { Ok(check::check(&caller, &rc).await) })?;
     if args.json {
@@ -289,7 +292,7 @@ fn check_host(app: &App, args: &Check) -> Result<Exit> {
                 vec![f.name.to_owned(), verdict.to_owned(), f.text.clone()]
             })
             .collect();
-        app.output.print(output::table(&["WHAT", "IS", ""], &rows))?;
+        app.output.print(output::table(&["CHECK", "STATUS", "DETAILS"], &rows))?;
     }
     Ok(Exit::success_if(found.iter().all(|f| f.verdict != check::Verdict::Bad)))
 }

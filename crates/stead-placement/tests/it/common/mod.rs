@@ -1,5 +1,5 @@
-//! Random small clusters, and an oracle that finds every reachable placement by trying all moves.
-#![allow(dead_code)] // Each test program uses only part of it.
+//! Generators for small random clusters, and an oracle that finds every reachable placement by brute force.
+#![allow(dead_code)] // Each test binary uses only some of these helpers.
 
 use proptest::{collection::vec, option, prelude::*, sample::select};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -70,7 +70,7 @@ pub fn instance(n: usize, on: usize, memory_mib: u64, cpu_milli: u64) -> Instanc
     }
 }
 
-/// Mostly the first, now and then the second.
+/// Generates `common` eight times out of nine, and `rare` otherwise.
 fn rarely<T: Clone + std::fmt::Debug + 'static>(
     mostly: T,
     now_and_then: T,
@@ -171,7 +171,7 @@ pub fn workloads(n: std::ops::RangeInclusive<usize>, first: usize) -> impl Strat
     })
 }
 
-/// A cluster with `n` members and `instances` instances.
+/// Generates a cluster whose member and instance counts are in the given ranges.
 pub fn snapshot(
     n: std::ops::RangeInclusive<usize>,
     instances: std::ops::RangeInclusive<usize>,
@@ -253,7 +253,7 @@ pub fn policy() -> impl Strategy<Value = Policy> {
                     strength: if strict { GroupStrength::Strict } else { GroupStrength::Preferred },
                     domains: GroupStrength::Preferred,
                 },
-                // One of the members with roles.
+                // Only the members with the `special` role are in this cluster group.
                 domain_groups: vec!["east".to_owned()],
                 tolerance_percent: tolerance,
                 least_gain_percent: gain,
@@ -265,7 +265,7 @@ pub fn policy() -> impl Strategy<Value = Policy> {
         })
 }
 
-/// A violation, as the oracle identifies it.
+/// The oracle's identifier for a violation.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Wrong {
     Misplaced(InstanceId),
@@ -288,14 +288,14 @@ impl Wrong {
     }
 }
 
-/// A cluster in the simplest form: without classes or stored sums.
+/// A naive model of the placement rules, without classes or cached totals.
 pub struct Oracle<'a> {
     policy: &'a Policy,
     pub members: Vec<&'a Member>,
     instances: Vec<&'a Instance>,
     start: Vec<usize>,
     pub groups: Vec<(String, GroupMode, GroupStrength, Vec<usize>)>,
-    /// For each group whether its instances must be in different failure domains.
+    /// Whether each group's instances must be in different failure domains.
     across: Vec<bool>,
 }
 
@@ -402,7 +402,7 @@ impl<'a> Oracle<'a> {
             && (self.must_leave(i) || self.enters(i, self.start[i]))
     }
 
-    /// Memory, processor, the pool "local".
+    /// Returns an instance's demand for memory, CPU and the "local" pool.
     pub fn demand(&self, i: usize) -> [u64; 3] {
         let w = &self.instances[i].workload;
         let i = self.instances[i];
@@ -442,7 +442,7 @@ impl<'a> Oracle<'a> {
         of.iter().map(|a| of.iter().filter(|b| *b > a && violates(*a, **b)).count() as u64).sum()
     }
 
-    /// Whether two members share a failure domain.
+    /// Returns true if two members share a failure domain.
     pub fn near(&self, a: usize, b: usize) -> bool {
         let domain = |m: usize| {
             let m = self.members[m];
@@ -453,12 +453,12 @@ impl<'a> Oracle<'a> {
         a == b || domain(a).is_some() && domain(a) == domain(b)
     }
 
-    /// Whether a group's instances must be in different failure domains.
+    /// Returns true if the group's instances must be in different failure domains.
     pub fn strictly_across(&self, g: usize) -> bool {
         self.across[g]
     }
 
-    /// The violations of a placement, with their amounts.
+    /// Returns the violations of a placement, with their amounts.
     pub fn wrong(&self, at: &[usize]) -> BTreeMap<Wrong, u64> {
         let mut all = BTreeMap::new();
         for (i, member) in at.iter().enumerate() {
@@ -506,7 +506,7 @@ impl<'a> Oracle<'a> {
             })
     }
 
-    /// Every reachable placement with its violations.
+    /// Returns every reachable placement, with its violations.
     pub fn reachable(&self) -> HashMap<Vec<usize>, BTreeMap<Wrong, u64>> {
         let mut seen = HashMap::from([(self.start.clone(), self.wrong(&self.start))]);
         let mut queue = VecDeque::from([self.start.clone()]);
@@ -531,7 +531,7 @@ impl<'a> Oracle<'a> {
         &self.start
     }
 
-    /// The snapshot of another placement.
+    /// Returns the snapshot that corresponds to the placement `at`.
     pub fn snapshot(&self, at: &[usize]) -> Snapshot {
         Snapshot {
             members: self.members.iter().map(|m| (*m).clone()).collect(),

@@ -1,4 +1,4 @@
-//! The console, with a stock VNC client and by the protocol itself.
+//! Tests the console with an off-the-shelf VNC client and with raw RFB messages.
 
 use super::{alone, host::*};
 use crate::common::eventually;
@@ -9,10 +9,10 @@ use std::{
     time::Duration,
 };
 
-/// Text on the screen of a VNC server, as the stock client Net::VNC sees it: each cell's pixels are looked up in the
-/// font. `keys` are typed first, `\r` is Enter.
+/// Types `keys` (`\r` is Enter), captures the screen with Perl's Net::VNC, and converts it to text by matching each
+/// cell against the font.
 fn screenshot(cluster: &str, port: u16, password: &str, keys: &str, wait_s: u32) -> Result<String, String> {
-    // Two colours a cell: what is not like the cell's upper left pixel is set. A letter never reaches that corner.
+    // Each cell has two colours. Its top-left pixel is always background, because no glyph reaches that corner.
     let script = r#"
         my ($port, $password, $keys, $wait) = @ARGV;
         my $vnc = Net::VNC->new({hostname => "10.88.0.2", port => $port, password => $password});
@@ -65,8 +65,8 @@ fn screenshot(cluster: &str, port: u16, password: &str, keys: &str, wait_s: u32)
     Ok(format!("{}x{}\n{}", size[0], size[1], rows.collect::<Vec<_>>().join("\n").trim_end()))
 }
 
-/// Speaks the protocol by hand, for what the stock client cannot: to pick a security type that was not offered, and to ask
-/// for another size.
+/// Sends raw RFB messages and returns the server's output. Net::VNC cannot select an unoffered security type or request
+/// a resize.
 fn raw_vnc(cluster: &str, port: u16, says: &[u8]) -> Vec<u8> {
     let script = r#"use IO::Socket::INET; my ($port) = @ARGV; local $/; my $say = <STDIN>;
         my $s = IO::Socket::INET->new(PeerAddr => "10.88.0.2", PeerPort => $port, Timeout => 5) or exit 3;
@@ -92,7 +92,8 @@ fn raw_vnc(cluster: &str, port: u16, says: &[u8]) -> Vec<u8> {
     child.wait_with_output().unwrap().stdout
 }
 
-/// Messages, each sent after something was heard. With an empty one at the end more is asked for as long as it comes.
+/// Encodes messages for [`raw_vnc`], which sends each one after the server has written something. A final empty message
+/// makes it keep requesting updates until they stop.
 fn messages(parts: &[&[u8]]) -> Vec<u8> {
     parts.iter().flat_map(|p| [&(p.len() as u16).to_be_bytes()[..], p].concat()).collect()
 }
@@ -115,7 +116,7 @@ fn a_console_for_a_stock_vnc_client() {
         let open = "<GRAPHICS><TYPE>vnc</TYPE><PORT>5907</PORT></GRAPHICS>";
         let deploy = ["/x", "host", "7", "host"];
         let of_one7 = ["one-7", "host", "7", "host"];
-        // Without a password the VM runs, but nobody can look.
+        // Without a password, the VM runs but has no console.
         let answer = host.call("deploy", &deploy, Some(&vm(7, "", open, "")));
         assert!(answer.code == 0 && answer.stderr.contains("without a password"), "{}", answer.stderr);
         assert!(screenshot("one-vnc", 5907, "", "", 0).is_err());
@@ -127,41 +128,41 @@ fn a_console_for_a_stock_vnc_client() {
         let screen = screenshot("one-vnc", 5907, "secret", "echo typed $((40+2)); stty size\r", 1).unwrap();
         println!("{screen}");
         assert!(screen.contains("# echo typed $((40+2)); stty size\ntyped 42\n25 80"), "{screen}");
-        // Another client sees the same, while both look.
+        // Two simultaneous clients see the same screen.
         let (one, two) = thread::scope(|s| {
             let other = s.spawn(|| screenshot("one-vnc", 5907, "secret", "", 1).unwrap());
             (screenshot("one-vnc", 5907, "secret", "", 1).unwrap(), other.join().unwrap())
         });
         assert_eq!(one, two);
-        // Who has not the password, or says that none was asked for, gets nothing.
+        // Clients with a wrong password, or that select "no authentication", are rejected.
         assert!(screenshot("one-vnc", 5907, "wrong", "", 0).is_err());
         let heard = raw_vnc("one-vnc", 5907, &messages(&[b"RFB 003.008\n", &[1], &[1]]));
-        assert_eq!(heard, b"RFB 003.008\n\x01\x02", "it went on: {heard:?}");
+        assert_eq!(heard, b"RFB 003.008\n\x01\x02", "the server continued the handshake: {heard:?}");
 
-        // Ends after a while without keys; who comes back begins anew.
+        // The session times out without keyboard input, and the next client gets a new one.
         thread::sleep(Duration::from_secs(8));
         let screen = screenshot("one-vnc", 5907, "secret", "", 1).unwrap();
         assert!(!screen.contains("typed 42"), "{screen}");
-        // The command ends: a key starts it again.
+        // After the command exits, a key press restarts it.
         let screen = screenshot("one-vnc", 5907, "secret", "exit\r", 1).unwrap();
-        assert!(screen.contains("the command has ended"), "{screen}");
+        assert!(screen.contains("the command exited"), "{screen}");
         let screen = screenshot("one-vnc", 5907, "secret", "x", 1).unwrap();
-        assert!(screen.contains("/root #") && !screen.contains("ended"), "{screen}");
+        assert!(screen.contains("/root #") && !screen.contains("exited"), "{screen}");
 
-        // It goes on after a reboot, and ends with its instance.
+        // The console survives a reboot and stops when the instance is shut down.
         host.done("reboot", &of_one7, None);
         assert!(screenshot("one-vnc", 5907, "secret", "", 1).unwrap().contains("/root #"));
         host.done("shutdown", &of_one7, None);
         assert!(screenshot("one-vnc", 5907, "secret", "", 0).is_err());
         host.clean();
-        // One whose instance ends without a script.
+        // It also exits if the instance is stopped outside the driver.
         host.done("deploy", &deploy, Some(&vm(7, "", graphics, "")));
         host.ok(&["incus", "stop", "-f", "one-7"]);
-        eventually("the console is gone", || screenshot("one-vnc", 5907, "secret", "", 0).is_err());
+        eventually("the console has exited", || screenshot("one-vnc", 5907, "secret", "", 0).is_err());
         host.done("cancel", &of_one7, None);
         host.clean();
 
-        // A client may give the terminal another size: it is told that, and the others, and whoever comes later.
+        // A client can resize the terminal. The new size is sent to that client, to other clients and to later ones.
         host.run(
             &["sh", "-c", "cat >/var/tmp/one/etc/vmm/incus/lxdrc"],
             ":vnc:\n  :command: /bin/sh\n  :allow_no_password: true\n",
@@ -183,19 +184,19 @@ fn a_console_for_a_stock_vnc_client() {
         };
         let first = [encodings.clone(), update(0)].concat();
         let wish = [size(1000, 700), update(1)].concat();
-        // The other one only looks, long enough.
+        // The second client only watches, and stays connected until after the resize.
         let (asker, looker) = thread::scope(|s| {
             let looker = s.spawn(|| asks(&[&first, &[]]));
             thread::sleep(Duration::from_millis(1500));
             let asker = asks(&[&first, &wish]);
             (asker, looker.join().unwrap())
         });
-        // Whole cells of 8 by 16.
-        assert!(told(&asker, 0, 0, (800, 592)), "the first size was not told");
-        assert!(told(&asker, 1, 0, (1000, 688)), "the wish was not answered");
-        assert!(told(&looker, 2, 0, (1000, 688)), "the other client was not told");
+        // Sizes are rounded down to 8x16 cells.
+        assert!(told(&asker, 0, 0, (800, 592)), "the initial size was not sent");
+        assert!(told(&asker, 1, 0, (1000, 688)), "the resize request was not acknowledged");
+        assert!(told(&looker, 2, 0, (1000, 688)), "the other client was not notified of the resize");
         let refused = asks(&[&first, &[size(9999, 9999), update(1)].concat()]);
-        assert!(told(&refused, 1, 3, (1000, 688)), "an impossible wish was not answered");
+        assert!(told(&refused, 1, 3, (1000, 688)), "the invalid resize request was not rejected");
         let screen = screenshot("one-vnc", 5907, "", "stty size\r", 1).unwrap();
         assert!(screen.starts_with("1000x688\n") && screen.contains("43 125"), "{screen}");
         host.done("cancel", &of_one7, None);

@@ -1,18 +1,18 @@
-//! Disks of every kind of datastore, on the real thing: qcow2 by qemu-nbd, logical volumes, a context CD, Ceph images.
+//! Tests every datastore type with real storage: qcow2 through qemu-nbd, LVM volumes, a context CD and Ceph images.
 
 use super::host::*;
 use crate::common::{World, eventually};
 use std::{collections::BTreeMap, fs, path::Path};
 use stead_testkit::{host::skipped, parts::Parts};
 
-/// What the node needs besides its engine: what disks are made with and mapped by, and a small Ceph cluster.
+/// The extra packages for the node image: disk tools and a minimal Ceph cluster.
 const PACKAGES: [&str; 8] =
     ["gdisk", "lvm2", "qemu-utils", "rbd-nbd", "xorriso", "ceph-common", "ceph-mon", "ceph-osd"];
-/// Starts a Ceph cluster on a node; its argument is the node's address.
+/// A script that starts a Ceph cluster on a node. It takes the node's address as its argument.
 const CEPH: &str = include_str!("ceph.sh");
 
-/// Builds the node's image from the shipped recipe, with the programs for disks; `None`, after printing the reason,
-/// when the packages are not available.
+/// Builds the node image from the shipped recipe plus [`PACKAGES`]. Reports a skip and returns `None` if the packages
+/// are unavailable.
 pub fn build(w: &World, test: &str, driver: &str) -> Option<String> {
     let base = format!("{driver}-node");
     let shown: serde_json::Value = serde_json::from_str(&w.ok(&["image", "show", &base, "--json"])).unwrap();
@@ -32,8 +32,8 @@ pub fn build(w: &World, test: &str, driver: &str) -> Option<String> {
     Some(image)
 }
 
-/// The nodes: the host in a VM, for network block devices are its kernel's, and one in namespaces that has the Ceph
-/// cluster: in the VM an OSD stalls by emulation.
+/// The OpenNebula host runs in a VM because it needs its own kernel's nbd devices. Ceph runs in a namespace node
+/// because an OSD stalls under emulation.
 pub const NODES: &str = "nodes: [{name: node1, machine: {backend: qemu, memory: 2GiB}}, {name: ceph, machine: {backend: namespace}}]";
 
 pub fn every_kind(host: &Host<'_>) {
@@ -45,10 +45,11 @@ pub fn every_kind(host: &Host<'_>) {
     parts.end();
 }
 
-/// A VM whose root is a qcow2 image over one of the image datastore, with a logical volume, a qcow2 image with
-/// partitions, and a context CD.
+/// Tests a VM with a qcow2 root that has a backing file in the image datastore, an LVM volume, a partitioned qcow2
+/// image and a context CD.
 fn images_volumes_and_context(host: &Host<'_>) {
-    // Each as OpenNebula's transfer drivers make them: qcow2's `clone` and `resize`, fs_lvm's `mkimage`, `context`.
+    // Create each disk the way OpenNebula's transfer drivers do: qcow2's `clone` and `resize`, fs_lvm's `mkimage`, and
+    // `context`.
     let make = "
         set -e
         export DM_DISABLE_UDEV=1
@@ -97,14 +98,14 @@ fn images_volumes_and_context(host: &Host<'_>) {
     };
     host.done("deploy", &["/x", "host", "7", "host"], Some(&document("")));
 
-    // Both images are on network block devices of their own, with the CACHE asked for; the root is what it is mounted
-    // from.
+    // Each image has its own nbd device with the requested cache mode, and the root filesystem is mounted from the
+    // first.
     let nbds = connected(host);
     assert_eq!(nbds.len(), 2, "{nbds:?}");
     let of = |disk: &str| {
         let arguments = |l: &&str| l.starts_with("qemu-nbd ") && l.ends_with(disk);
         let found = nbds.iter().find(|(_, line)| arguments(&line.as_str()));
-        found.unwrap_or_else(|| panic!("no qemu-nbd of {disk}: {nbds:?}"))
+        found.unwrap_or_else(|| panic!("no qemu-nbd process serves {disk}: {nbds:?}"))
     };
     let (root, line) = of("/datastores/0/7/disk.0");
     assert!(line.contains(" --cache=writethrough "), "{line}");
@@ -118,8 +119,9 @@ fn images_volumes_and_context(host: &Host<'_>) {
     mounted(&format!("/dev/{root}"), "/one-7/rootfs ext4 rw");
     mounted("/dev/mapper/vg--one--0-lv--one--7--2", " /run/stead-one/one-7/disk.2 ext4 rw");
 
-    // In the instance: root grown to its disk, partitions as their fstab says, the CD as it is.
-    assert!(kib(host, "one-7", "/") > 30 << 10, "the root has not grown: {} KiB", kib(host, "one-7", "/"));
+    // In the guest, the root filesystem has grown, the partitions follow their fstab, and the CD is readable but
+    // read-only.
+    assert!(kib(host, "one-7", "/") > 30 << 10, "the root filesystem did not grow: {} KiB", kib(host, "one-7", "/"));
     assert_eq!(host.inside("one-7", "cat /parts/which /parts/store/which"), "second\nfirst\n");
     let owners = "ls -ln /parts/which /parts/store/which | grep -c ' 0  *0 '";
     assert_eq!(host.inside("one-7", owners), "2\n");
@@ -131,24 +133,24 @@ fn images_volumes_and_context(host: &Host<'_>) {
         "echo kept >/kept && touch /data/written && ls -ln /data/written | grep -q ' 0  *0 '",
     );
 
-    // The volume grows in use, after the transfer driver's lvextend; an image behind qemu-nbd does not.
+    // An LVM volume can grow online after the transfer driver's lvextend. An image served by qemu-nbd cannot.
     let before = kib(host, "one-7", "/data");
     host.ok(&["sh", "-c", "DM_DISABLE_UDEV=1 lvextend -q -L 64M vg-one-0/lv-one-7-2"]);
     let running = action("one-7", &document("one-7"));
     host.done("resize_disk", &["one-7", "2", "64", "x", "host", "7", "host"], Some(&running));
     let after = kib(host, "one-7", "/data");
-    assert!(before < 32 << 10 && after > 48 << 10, "the volume's filesystem: {before} KiB, then {after} KiB");
+    assert!(before < 32 << 10 && after > 48 << 10, "the volume's filesystem did not grow as expected: from {before} KiB to {after} KiB");
     let refused = host.call("resize_disk", &["one-7", "0", "80", "x", "host", "7", "host"], Some(&running));
-    assert!(refused.code == 1 && refused.stderr.contains("is qcow2 behind qemu-nbd"), "{}", refused.stderr);
+    assert!(refused.code == 1 && refused.stderr.contains("qemu-nbd does not support resizing"), "{}", refused.stderr);
 
-    // Stopped, it has let go of everything before the script ends: the transfer driver may have the image at once.
+    // Shutdown releases all devices before it returns, so the transfer driver can use the image immediately.
     let of_one7 = ["one-7", "host", "7", "host"];
     host.done("shutdown", &of_one7, None);
     let checked = "pidof qemu-nbd; qemu-img check /var/lib/one/datastores/0/7/disk.0";
     let checked = host.ok(&["sh", "-c", checked]);
     assert!(checked.starts_with("No errors were found on the image"), "{checked}");
     free(host);
-    // What was written is in the image.
+    // The guest's writes were persisted.
     host.done("deploy", &["/x", "host", "7", "host"], Some(&document("")));
     assert_eq!(host.inside("one-7", "cat /kept; ls /data"), "kept\nlost+found\nwritten\n");
     host.done("cancel", &of_one7, None);
@@ -159,7 +161,7 @@ fn images_volumes_and_context(host: &Host<'_>) {
     host.ok(&["sh", "-c", &remove]);
 }
 
-/// A VM whose root is a partition of a raw image; a qcow2 image with partitions comes and goes while it runs.
+/// Tests a VM whose root is a partition of a raw image, and hotplugs a partitioned qcow2 image into it.
 fn partitions(host: &Host<'_>) {
     host.done("deploy", &["/x", "host", "9", "host"], Some(&vm(9, "", "", "")));
     assert_eq!(host.inside("one-9", "cat /which /store/which"), "second\nfirst\n");
@@ -170,14 +172,14 @@ fn partitions(host: &Host<'_>) {
     let attach = ["one-9", path, "vdb", "1", "x", "9", "host"];
     let attached = host.call("attach_disk", &attach, Some(&document));
     assert_eq!(attached.code, 0, "{}", attached.stderr);
-    assert!(attached.stderr.contains("disk 2: its other partitions are visible"), "{}", attached.stderr);
+    assert!(attached.stderr.contains("disk 2: its other partitions will appear"), "{}", attached.stderr);
     assert_eq!(host.inside("one-9", "cat /parts/which"), "second\n");
     let of_one9 = ["one-9", "host", "9", "host"];
-    if attached.stderr.contains("from its next start on") {
+    if attached.stderr.contains("after the next start") {
         host.done("reboot", &of_one9, None);
     } else {
-        // LXD 5.0 shifts the owners of one filesystem only while the instance runs.
-        assert!(host.driver == "lxd" && attached.stderr.contains("next deploy on"), "{}", attached.stderr);
+        // LXD 5.0 can hotplug only one idmapped filesystem per disk.
+        assert!(host.driver == "lxd" && attached.stderr.contains("after the next deploy"), "{}", attached.stderr);
         host.done("shutdown", &of_one9, None);
         host.done("deploy", &["/x", "host", "9", "host"], Some(&vm(9, "", disk, "")));
     }
@@ -191,20 +193,21 @@ fn partitions(host: &Host<'_>) {
     free(host);
 }
 
-/// A VM with a disk of each form of SOURCE: a clone, a volatile and a persistent one.
+/// Tests a VM with one Ceph disk of each kind: cloned, volatile and persistent.
 fn ceph(host: &Host<'_>) {
     let cluster = Host { node: "ceph", ..*host };
     let address = cluster.ok(&["ip", "-4", "-o", "address", "show", "scope", "global"]);
     let address = address.split_whitespace().find_map(|w| w.strip_suffix("/24")).unwrap();
     let made = cluster.run(&["sh", "-s", address], CEPH);
-    assert!(made.code == 0, "no Ceph: {}\n{}", made.stdout, made.stderr);
-    // As on a host of OpenNebula: only client.one has a key.
+    assert!(made.code == 0, "Ceph failed to start: {}\n{}", made.stdout, made.stderr);
+    // Install only the key of client.one, as on a real OpenNebula host.
     for (from, to) in [("ceph.conf", "second.conf"), ("ceph.client.one.keyring", "second.client.one.keyring")]
     {
         let text = cluster.ok(&["cat", &format!("/etc/ceph/{from}")]);
         host.run(&["sh", "-c", &format!("umask 077; mkdir -p /etc/ceph; cat >/etc/ceph/{to}")], &text);
     }
-    // As Ceph's transfer driver makes them. The first device was qemu-nbd's before.
+    // Create the images the way the Ceph transfer driver does. Use /dev/nbd0 with qemu-nbd first, so that rbd-nbd must
+    // avoid it.
     let make = "
         set -e
         qemu-nbd --connect=/dev/nbd0 --format=qcow2 /var/lib/one/datastores/0/7/disk.0
@@ -232,15 +235,15 @@ fn ceph(host: &Host<'_>) {
     };
     let deploy = ["/x", "host", "8", "host"];
 
-    // A user without a key, and a host without the program: told, and nothing is left of it.
+    // A user without a key and a missing rbd-nbd each produce a clear error and leave nothing behind.
     let refused = host.call("deploy", &deploy, Some(&document("", "nobody")));
     assert!(refused.code == 1 && refused.stderr.contains(" --id nobody one/"), "{}", refused.stderr);
-    assert!(!refused.stderr.contains("cannot undo"), "{}", refused.stderr);
+    assert!(!refused.stderr.contains("disk cleanup is incomplete"), "{}", refused.stderr);
     free(host);
     host.ok(&["mv", "/usr/bin/rbd-nbd", "/usr/bin/rbd-nbd.away"]);
     let refused = host.call("deploy", &deploy, Some(&document("", "one")));
     assert!(refused.code == 1 && refused.stderr.contains("rbd-nbd is not installed"), "{}", refused.stderr);
-    assert!(!refused.stderr.contains("cannot undo"), "{}", refused.stderr);
+    assert!(!refused.stderr.contains("disk cleanup is incomplete"), "{}", refused.stderr);
     free(host);
     host.ok(&["mv", "/usr/bin/rbd-nbd.away", "/usr/bin/rbd-nbd"]);
 
@@ -252,7 +255,7 @@ fn ceph(host: &Host<'_>) {
     assert_eq!(images, ["image-8-0", "kept", "one-sys-8-2"], "{nbds:?}");
     for device in nbds.keys() {
         let most = host.ok(&["cat", &format!("/sys/block/{device}/queue/write_zeroes_max_bytes")]);
-        assert_eq!(most, "0\n", "rbd-nbd hangs on {device}, to which the kernel sends more than it knows");
+        assert_eq!(most, "0\n", "rbd-nbd was given {device}, on which WRITE_ZEROES would make it hang");
     }
     assert_eq!(host.inside("one-8", "cat /persistent/which"), "persistent\n");
     host.inside("one-8", "touch /written /data/written && ls -ln /data/written | grep -q ' 0  *0 '");
@@ -264,12 +267,12 @@ fn ceph(host: &Host<'_>) {
     let after = kib(host, "one-8", "/data");
     assert!(
         before < 32 << 10 && after > 48 << 10,
-        "the Ceph image's filesystem: {before} KiB, then {after} KiB"
+        "the Ceph image's filesystem did not grow as expected: from {before} KiB to {after} KiB"
     );
 
     host.done("shutdown", &["one-8", "host", "8", "host"], None);
     free(host);
-    // What was written is in the cluster, and nobody watches the images: they can be removed.
+    // The guest's writes reached Ceph, and the images have no watchers left, so they can be removed.
     let remove = "
         set -e
         rbd() { command timeout 60 rbd --conf /etc/ceph/second.conf --id one \"$@\"; }
@@ -280,7 +283,7 @@ fn ceph(host: &Host<'_>) {
     assert_eq!(host.ok(&["sh", "-c", remove]), "1\nimage\n");
 }
 
-/// What is behind each network block device that is connected: the program and its arguments.
+/// Returns the command line of the server behind each connected nbd device.
 fn connected(host: &Host<'_>) -> BTreeMap<String, String> {
     let script = "cd /sys/block; for d in nbd*; do [ ! -e $d/pid ] || \
                   echo $d $(tr '\\0' ' ' </proc/$(cat $d/pid)/cmdline); done";
@@ -288,19 +291,19 @@ fn connected(host: &Host<'_>) -> BTreeMap<String, String> {
     told.lines().filter_map(|l| l.split_once(' ')).map(|(d, l)| (d.to_owned(), l.to_owned())).collect()
 }
 
-/// Nothing of a VM is left, no program that gave it a disk either.
+/// Asserts that no VM resources or nbd servers remain on the host.
 #[track_caller]
 fn free(host: &Host<'_>) {
     host.clean();
     assert_eq!(connected(host), BTreeMap::new());
-    eventually("the programs behind devices have ended", || {
+    eventually("the nbd servers have exited", || {
         host.run(&["pidof", "qemu-nbd", "rbd-nbd"], "").code == 1
     });
 }
 
-/// How large the filesystem at `at` is for an instance.
+/// Returns the size in KiB of the filesystem at `at`, as seen in the instance.
 fn kib(host: &Host<'_>, instance: &str, at: &str) -> u64 {
     let told = host.inside(instance, &format!("df -k {at}"));
-    // Filesystem, size, used, available, per cent, mountpoint; a long name has a line of its own.
+    // Count columns from the right, because df puts a long filesystem name on its own line.
     told.split_whitespace().rev().nth(4).unwrap().parse().unwrap()
 }

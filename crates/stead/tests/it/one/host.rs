@@ -1,5 +1,5 @@
-//! A host of OpenNebula: a node with the driver installed, its scripts called as `one_vmm_exec` calls them, and what VMs
-//! leave on it.
+//! Helpers that turn a node into an OpenNebula host, call the driver's scripts the way `one_vmm_exec` does, and check
+//! for leftovers.
 
 use crate::common::{World, eventually, said};
 use std::{
@@ -11,15 +11,15 @@ use std::{
     thread,
 };
 
-/// A host: a node with the driver installed as on a host of OpenNebula.
+/// A node with the driver installed as it would be on an OpenNebula host.
 #[derive(Clone, Copy)]
 pub struct Host<'w> {
     pub world: &'w World,
     pub cluster: &'static str,
     pub node: &'static str,
-    /// `lxd` or `incus`: the driver's directory, and the stock client's name with it.
+    /// `lxd` or `incus`. It selects the driver's directory and the engine's command-line client.
     pub driver: &'static str,
-    /// Scripts are called as on the frontend itself (`one_vmm_exec -l`), which packs documents in base64.
+    /// If true, scripts are called as on the frontend (`one_vmm_exec -l`), with base64-encoded documents.
     pub local: bool,
 }
 
@@ -30,7 +30,8 @@ trap 'exit 0' PWR TERM
 echo started >>/var/boots
 while :; do /bin/busybox sleep 1 & wait $!; done
 ";
-/// The names of what `install.sh` of OpenNebula 5.12 and later puts into the remotes, as far as the driver's are linked to it.
+/// Creates stubs for the files that the driver links to, at the paths used by `install.sh` in OpenNebula 5.12 and
+/// later.
 const REMOTES: &str = "
 cd /var/tmp/one && mkdir -p im && cd im
 p=kvm-probes.d
@@ -39,7 +40,7 @@ for f in run_monitord_client kvm.d/monitord-client.rb kvm.d/monitord-client_cont
     $p/host/monitor/numa_usage.rb $p/vm/monitor/monitor_ds_vm.rb; do
     mkdir -p $(dirname $f) && printf '#!/bin/sh\\nexit 0\\n' >$f && chmod +x $f || exit 1
 done";
-/// What oned's ssh gives a script: little.
+/// The minimal environment that a script gets through oned's SSH connection.
 const ENVIRONMENT: [&str; 3] = ["PATH=/usr/local/bin:/usr/bin:/bin", "HOME=/var/lib/one", "LANG=C"];
 
 pub struct Answer {
@@ -49,10 +50,10 @@ pub struct Answer {
 }
 
 impl Host<'_> {
-    /// Lists the remotes; /var/lib/one/remotes has what it said before the driver was installed.
+    /// A command that lists the remotes. Its output from before installation is saved in /var/lib/one/remotes.
     pub const REMOTES: &'static str = "find /var/tmp/one -mindepth 1 ! -name VERSION | sort";
 
-    /// Runs a command on the node, with this input.
+    /// Runs a command on the node with `input` on stdin.
     pub fn run(&self, command: &[&str], input: &str) -> Answer {
         let mut args = vec!["exec", "-T", self.cluster, self.node, "--"];
         args.extend(command);
@@ -66,7 +67,7 @@ impl Host<'_> {
             .unwrap();
         let mut stdin = child.stdin.take().unwrap();
         let input = input.to_owned();
-        // A script that reads nothing closes it.
+        // Ignore write errors, since a script that does not read stdin closes it.
         let writer = thread::spawn(move || drop(stdin.write_all(input.as_bytes())));
         let said = said(child.wait_with_output().unwrap());
         writer.join().unwrap();
@@ -78,8 +79,8 @@ impl Host<'_> {
         assert!(answer.code == 0, "{command:?}: {}\n{}\n{}", answer.code, answer.stdout, answer.stderr);
         answer.stdout
     }
-    /// As one_vmm_exec over ssh: a shell gets `cat << EOT | script arguments` on its stdin; what comes after the document
-    /// is the shell's next command, which a script that reads too much would swallow.
+    /// Calls a script the way one_vmm_exec does over SSH, by sending `cat << EOT | script arguments` to a shell's
+    /// stdin. The shell's next command follows the document, so this also detects a script that reads too much.
     pub fn call(&self, script: &str, arguments: &[&str], document: Option<&str>) -> Answer {
         let quoted: Vec<String> = arguments.iter().map(|a| format!("'{a}'")).collect();
         let path = format!("/var/tmp/one/vmm/{}/{script}", self.driver);
@@ -87,7 +88,7 @@ impl Host<'_> {
         let mut command = vec!["env", "-i"];
         command.extend(ENVIRONMENT);
         if self.local {
-            // Ruby's base64 has lines of 60 characters.
+            // Ruby wraps base64 at 60 characters.
             let packed = document.map(stead_one::instance::encode).unwrap_or_default();
             let lines = packed.as_bytes().chunks(60).map(|l| format!("{}\n", String::from_utf8_lossy(l)));
             let line = format!("cd /var/lib/one && exec {line}");
@@ -96,14 +97,14 @@ impl Host<'_> {
         }
         let text = match document {
             Some(document) => format!("cat << 'EOT' | {line}\n{document}\nEOT\n"),
-            // 5.8 sends nothing: stdin is the shell's own.
+            // OpenNebula 5.8 sends no document, so the script inherits the shell's stdin.
             None => format!("{line}\n"),
         };
         let text = format!("cd /var/lib/one\n{text}echo \"ExitCode: $?\" >&2\nexit 0\n");
         command.extend(["sh", "-s"]);
         let answer = self.run(&command, &text);
         let (stderr, code) = answer.stderr.rsplit_once("ExitCode: ").unwrap_or_else(|| {
-            panic!("{script} swallowed the shell's next command:\n{}\n{}", answer.stdout, answer.stderr)
+            panic!("{script} consumed the shell's next command:\n{}\n{}", answer.stdout, answer.stderr)
         });
         Answer { code: code.trim().parse().unwrap(), stdout: answer.stdout, stderr: stderr.to_owned() }
     }
@@ -119,12 +120,14 @@ impl Host<'_> {
         );
         answer.stdout
     }
-    /// The stock client, on the node.
+    /// Returns the name of the engine's command-line client.
     pub fn client(&self) -> &'static str {
         if self.driver == "lxd" { "lxc" } else { "incus" }
     }
-    /// What a command says in an instance. It is run once, and what it said is read again if it got lost: the daemon sees
-    /// that a command has ended before it reads what came last, on a busy machine (canonical/lxd#11422).
+    /// Runs a shell command once in an instance and returns its output.
+    ///
+    /// On a busy machine the engine can lose the end of the output (canonical/lxd#11422), so the output is saved to a
+    /// file and read again if necessary.
     #[track_caller]
     pub fn inside(&self, instance: &str, command: &str) -> String {
         const END: &str = "that was all";
@@ -140,7 +143,7 @@ impl Host<'_> {
             println!("the output of {command:?} in {instance} was lost: {whole:?}");
             script.clone_from(&read);
         }
-        panic!("{instance} never tells what {command:?} says");
+        panic!("cannot read the output of {command:?} in {instance}");
     }
     pub fn status(&self, instance: &str) -> String {
         let list = self.run(&[self.client(), "list", "--format", "csv", "-c", "ns"], "").stdout;
@@ -150,9 +153,9 @@ impl Host<'_> {
     pub fn setting(&self, instance: &str, key: &str) -> String {
         self.ok(&[self.client(), "config", "get", instance, key]).trim().to_owned()
     }
-    /// What VMs have on the host: mounts below the driver's directory and into instances, loop devices, processes.
+    /// Lists the mounts, loop devices and runtime files that VMs have left on the host.
     pub fn leftovers(&self) -> String {
-        // Loop devices are the kernel's: those of a node with the same datastores are seen here too.
+        // Loop devices are shared by all nodes on this kernel, so skip them if another node uses the same datastores.
         let loops = if self.cluster.starts_with("one-move") { "" } else { "/var/lib/one/datastores" };
         let script = &format!(
             "cat /proc/self/mountinfo | cut -d' ' -f5 | grep -E '^/run/stead-one|/rootfs' ; \
@@ -166,17 +169,17 @@ impl Host<'_> {
         eventually("the host is clean", || {
             let left = self.leftovers();
             if !left.is_empty() {
-                println!("left: {left}");
+                println!("leftovers: {left}");
             }
             left.is_empty()
         });
     }
-    /// Puts a file of the test's machine on the node.
+    /// Copies a local file to the node.
     pub fn put(&self, from: &Path, to: &str) {
         let to = format!("{}/{}:{to}", self.cluster, self.node);
         self.world.ok(&["cp", from.to_str().unwrap(), &to]);
     }
-    /// The directory of a VM, with its root disk.
+    /// Creates a VM's directory and root disk.
     pub fn prepare(&self, vm: u32) {
         let directory = format!("/var/lib/one/datastores/0/{vm}");
         self.ok(&["mkdir", "-p", &directory]);
@@ -188,7 +191,7 @@ impl Host<'_> {
             "-c",
             "mkdir -p /var/lib/one/datastores/0 /var/lib/one/datastores/1 /var/tmp/one /usr/local/bin",
         ]);
-        // Nodes in namespaces have no devtmpfs, those in QEMU the modules.
+        // Namespace nodes have no devtmpfs and need device nodes. QEMU nodes need the modules loaded.
         self.run(&["modprobe", "--all", "loop", "squashfs", "dm_mod", "isofs"], "");
         self.ok(&[
             "sh",
@@ -198,7 +201,7 @@ impl Host<'_> {
         let program = self.world.state.join("stead");
         if !program.exists() {
             fs::copy(env!("CARGO_BIN_EXE_stead"), &program).unwrap();
-            // Debug information is not needed there.
+            // Strip debug information to speed up the copy.
             let _ = Command::new("strip").arg(&program).status();
         }
         self.put(&program, "/usr/local/bin/stead");
@@ -207,7 +210,7 @@ impl Host<'_> {
         self.ok(&["sh", "-c", &format!("{} >/var/lib/one/remotes", Self::REMOTES)]);
         self.ok(&["/usr/local/bin/stead", "one", "install", "--remotes", "/var/tmp/one"]);
         self.run(&["sh", "-c", "cat >/var/tmp/one/VERSION"], version);
-        // Open vSwitch is not on the nodes: what it would be told is written down.
+        // The nodes do not have Open vSwitch, so install a fake ovs-vsctl that logs its arguments.
         self.run(
             &["sh", "-c", "cat >/usr/local/sbin/ovs-vsctl && chmod +x /usr/local/sbin/ovs-vsctl"],
             "#!/bin/sh\necho \"$@\" >>/run/ovs-vsctl.log\n",
@@ -217,7 +220,7 @@ impl Host<'_> {
     }
 }
 
-/// An image with a root filesystem that starts in no time: busybox and an init of a few lines.
+/// Builds a fast-booting root filesystem image with busybox and a minimal init script.
 pub fn image(w: &World) -> Option<PathBuf> {
     let root = w.state.join("root");
     let busybox = ["/bin/busybox", "/usr/bin/busybox"].iter().find(|p| Path::new(p).exists());
@@ -248,7 +251,7 @@ pub fn image(w: &World) -> Option<PathBuf> {
     Some(image)
 }
 
-/// A VM as oned writes it. `more` goes into TEMPLATE.
+/// Returns a VM document in oned's format. `more` is appended to TEMPLATE.
 pub fn vm(id: u32, deploy_id: &str, more: &str, user: &str) -> String {
     format!(
         "<VM><ID>{id}</ID><NAME>vm{id}</NAME><DEPLOY_ID>{deploy_id}</DEPLOY_ID><TEMPLATE><CPU><![CDATA[0.5]]></CPU>\
@@ -260,7 +263,7 @@ pub fn vm(id: u32, deploy_id: &str, more: &str, user: &str) -> String {
     )
 }
 
-/// What every script but deploy gets.
+/// Wraps a VM document in the action document that all scripts except `deploy` receive.
 pub fn action(deploy_id: &str, vm: &str) -> String {
     format!(
         "<VMM_DRIVER_ACTION_DATA><HOST>host</HOST><MIGR_HOST></MIGR_HOST><DEPLOY_ID>{deploy_id}</DEPLOY_ID>\
@@ -274,7 +277,7 @@ pub const NIC: &str = "<NIC><NIC_ID>0</NIC_ID><BRIDGE>onebr0</BRIDGE><MAC>02:00:
                    <INBOUND_AVG_BW>1000</INBOUND_AVG_BW></NIC>";
 pub const CONTEXT: &str = "<CONTEXT><DISK_ID>1</DISK_ID><TARGET>hda</TARGET></CONTEXT>";
 
-/// A cluster of one node in a namespace with the driver on it.
+/// Runs `work` on a single namespace node with the driver installed.
 pub fn with_host(
     test: &str,
     cluster: &'static str,
@@ -285,7 +288,7 @@ pub fn with_host(
     with_machine(test, cluster, driver, version, "backend: namespace", work);
 }
 
-/// A cluster of one node on this machine with the driver on it.
+/// Runs `work` on a single node with the driver installed, using the given machine settings.
 pub fn with_machine(
     test: &str,
     cluster: &'static str,
@@ -300,7 +303,7 @@ pub fn with_machine(
     with_node(&w, cluster, driver, version, &base, &nodes, work);
 }
 
-/// A cluster of these nodes, which run this image; the driver is on node1.
+/// Starts `nodes` from the image `base`, installs the driver on node1, and runs `work` there.
 pub fn with_node(
     w: &World,
     cluster: &'static str,
@@ -320,7 +323,7 @@ pub fn with_node(
     w.down(cluster);
 }
 
-/// Context disks are ISO 9660, which not every kernel reads; what is on it is mounted all the same.
+/// Creates a context disk. Real ones are ISO 9660, which not every kernel supports, so this uses squashfs.
 pub fn context_disk(host: &Host<'_>, vm: u32, contents: &str) {
     let script = format!(
         "mkdir -p /tmp/context && cat >/tmp/context/context.sh && rm -f /var/lib/one/datastores/0/{vm}/disk.1 && \

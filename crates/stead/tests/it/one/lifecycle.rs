@@ -1,16 +1,16 @@
-//! Every script, in the order a VM could live through them.
+//! Tests every driver script over the lifecycle of a VM.
 
 use super::host::*;
 use crate::common::eventually;
 use std::{thread, time::Duration};
 use stead_testkit::parts::Parts;
 
-/// The VM that the parts of [`lifecycle`] act on: number 7, with a root, a volatile, a swap and a context disk and one interface.
+/// The VM that [`lifecycle`] tests. It has ID 7, one NIC, and root, volatile, swap and context disks.
 struct Life<'w> {
     host: Host<'w>,
-    /// What its template has beside the root disk.
+    /// The template sections other than the root disk.
     more: String,
-    /// As `deploy` gets it, and as the other scripts do.
+    /// The document for `deploy`. `running` is the document for all other scripts.
     new: String,
     running: String,
 }
@@ -23,9 +23,9 @@ const ATTACH_NIC: [&str; 8] =
     ["one-7", "02:00:c0:a8:00:02", "onebr0", "-", "ovswitch", "one-7-1", "7", "host"];
 const DETACH_NIC: [&str; 4] = ["one-7", "02:00:c0:a8:00:02", "7", "host"];
 
-/// Every action in the order a VM could live through them. Each part has a VM of its own, so that one failure hides no other.
+/// Runs every action in lifecycle order. Each part deploys a fresh VM, so one failure does not mask another.
 pub fn lifecycle<'w>(host: &Host<'w>, parts: &mut Parts) {
-    let place = if host.local { " on the frontend itself" } else { "" };
+    let place = if host.local { " called on the frontend" } else { "" };
     let more = format!(
         "{VOLATILE}{SWAP}{NIC}{CONTEXT}<RAW><TYPE>lxd</TYPE><DATA><![CDATA[\"user.mine\": \"kept\"]]></DATA></RAW>"
     );
@@ -38,10 +38,10 @@ pub fn lifecycle<'w>(host: &Host<'w>, parts: &mut Parts) {
     type Part<'w> = fn(&Life<'w>);
     let all: [(&str, Part<'w>); 6] = [
         ("deploy", Life::deployed),
-        ("interfaces, disks and sizes", Life::changed),
+        ("hotplug and resize", Life::changed),
         ("snapshots and restarts", Life::snapshots),
         ("save and restore", Life::saved),
-        ("guests that hear nothing", Life::deaf),
+        ("unresponsive guest", Life::deaf),
         ("shutdown and cancel", Life::ended),
     ];
     for (name, part) in all {
@@ -55,7 +55,7 @@ pub fn lifecycle<'w>(host: &Host<'w>, parts: &mut Parts) {
 }
 
 impl Life<'_> {
-    /// With new disks, whatever the part before has left.
+    /// Removes anything left by the previous part and deploys the VM with new disks.
     fn begin(&self) {
         let host = &self.host;
         host.done("cancel", &OF_ONE7, None);
@@ -71,7 +71,7 @@ impl Life<'_> {
         assert_eq!(self.host.done("deploy", &DEPLOY, Some(&self.new)), "one-7\n");
     }
 
-    /// The document of the VM with something more in its template.
+    /// Returns the VM's action document with extra template sections.
     fn with(&self, more: &str) -> String {
         action("one-7", &vm(7, "one-7", &format!("{}{more}", self.more), ""))
     }
@@ -87,20 +87,20 @@ impl Life<'_> {
         assert_eq!(host.setting("one-7", "user.mine"), "kept");
         assert_eq!(host.setting("one-7", "limits.memory"), "64MiB");
         assert_eq!(host.inside("one-7", "cat /context/context.sh"), "ETH0_IP=10.0.0.7\n");
-        // Root of the instance, shifted on the host, is root on all of its disks.
+        // Root in the instance is shifted on the host, but still owns the files on all its disks.
         host.inside("one-7", "touch /written /data/written && ls -ln /data/written | grep -q ' 0  *0 '");
         assert!(host.inside("one-7", "cat /sys/class/net/eth0/address").contains("02:00:c0:a8:00:01"));
         let port = host.ok(&["ip", "-o", "link", "show", "one-7-0"]);
         assert!(port.contains("master onebr0"), "{port}");
-        // 1000 kB a second.
+        // INBOUND_AVG_BW is 1000 kB/s, which is 8 Mbit/s.
         let class = host.ok(&["tc", "class", "show", "dev", "one-7-0"]);
         assert!(class.contains("rate 8Mbit"), "{class}");
 
-        // Asked again it is as it should be; another VM in its place is refused.
+        // Repeating the deploy succeeds without a restart, but deploying a different document fails.
         host.inside("one-7", "echo >/tmp/since-when");
         let same = host.call("deploy", &DEPLOY, Some(new));
         assert_eq!((same.code, same.stdout.as_str()), (0, "one-7\n"), "{}", same.stderr);
-        assert!(same.stderr.contains("already runs with this document"), "{}", same.stderr);
+        assert!(same.stderr.contains("already running with this document"), "{}", same.stderr);
         host.inside("one-7", "ls /tmp/since-when");
         let nic = "<NIC><NIC_ID>1</NIC_ID><BRIDGE>onebr0</BRIDGE><MAC>02:00:c0:a8:00:09</MAC></NIC>";
         let again = host.call("deploy", &DEPLOY, Some(&vm(7, "", &format!("{more}{nic}"), "")));
@@ -116,11 +116,11 @@ impl Life<'_> {
         assert_eq!(host.status("one-7"), "RUNNING");
 
         monitoring(host);
-        // A program that a guest's root leaves on a disk must not run as the host's root for others.
+        // Other host users must not be able to run a setuid binary that the guest leaves on a disk.
         assert_eq!(host.ok(&["stat", "-c", "%a", "/run/stead-one/one-7"]), "700\n");
     }
 
-    /// Interfaces and disks come and go; context, CPU and memory change.
+    /// Tests NIC and disk hotplug, and changes to the context, CPU and memory.
     fn changed(&self) {
         let Self { host, running, .. } = self;
         let with_nic = self.with_nic();
@@ -137,19 +137,20 @@ impl Life<'_> {
         let attach_disk = ["one-7", path, "vdd", "3", "PFZNLz4=", "7", "host"];
         host.done("attach_disk", &attach_disk, Some(&with_disk));
         host.inside("one-7", "echo x >/media/4/file");
-        // OpenNebula repeats what it has heard no answer to.
+        // OpenNebula repeats an action if it does not receive the result.
         host.done("attach_disk", &attach_disk, Some(&with_disk));
         assert_eq!(host.inside("one-7", "cat /media/4/file"), "x\n");
-        // The transfer drivers do not grow the file of a running VM.
+        // The transfer drivers do not extend the disk file of a running VM, so the driver must.
         host.done("resize_disk", &["one-7", "4", "420", "PFZNLz4=", "host", "7", "host"], Some(&with_disk));
         let size = host.inside("one-7", "df -k /media/4 | grep media");
         let size: u64 = size.split_whitespace().nth(1).unwrap().parse().unwrap();
-        assert!(size > 330 << 10, "the disk has not grown: {size} KiB");
-        // What is open would go on being written to, on a disk that OpenNebula may give to another VM.
+        assert!(size > 330 << 10, "the disk did not grow: {size} KiB");
+        // Detaching a disk with open files must fail, because the writer would keep modifying a disk that may be
+        // reassigned.
         let detach_disk = ["one-7", path, "vdd", "3", "7", "host"];
         let user = host.inside("one-7", "sleep 300 </media/4/file >/dev/null 2>&1 & echo $!");
         let refused = host.call("detach_disk", &detach_disk, Some(&with_disk));
-        assert!(refused.code == 1 && refused.stderr.contains("has open files, of "), "{}", refused.stderr);
+        assert!(refused.code == 1 && refused.stderr.contains("is busy: stop the processes"), "{}", refused.stderr);
         assert_eq!(host.inside("one-7", "cat /media/4/file"), "x\n");
         host.inside("one-7", &format!("kill {}", user.trim()));
         host.done("detach_disk", &detach_disk, Some(&with_disk));
@@ -165,7 +166,7 @@ impl Life<'_> {
         assert_eq!(host.setting("one-7", "limits.cpu.allowance"), "75%");
     }
 
-    /// To so many MiB and three quarters of a processor.
+    /// Resizes the VM to `memory` MiB and 0.75 CPUs.
     fn resize(&self, memory: &str) {
         let larger = self
             .running
@@ -175,7 +176,7 @@ impl Life<'_> {
         assert_eq!(self.host.setting("one-7", "limits.memory"), format!("{memory}MiB"));
     }
 
-    /// Snapshots, also across a reboot. What came since then stays.
+    /// Tests snapshots across a reboot. A revert must keep devices and limits that changed after the snapshot.
     fn snapshots(&self) {
         let host = &self.host;
         host.inside("one-7", "touch /data/written; echo before >/state");
@@ -183,7 +184,7 @@ impl Life<'_> {
         host.inside("one-7", "echo after >/state");
         restart(host, "reboot");
         assert_eq!(host.inside("one-7", "cat /state"), "after\n");
-        // An interface of that name was left behind.
+        // Create a stale interface with the name that the NIC needs.
         host.ok(&["ip", "link", "add", "one-7-1", "type", "veth", "peer", "name", "left-behind"]);
         host.done("attach_nic", &ATTACH_NIC, Some(&self.with_nic()));
         self.resize("128");
@@ -197,13 +198,13 @@ impl Life<'_> {
         assert_eq!(host.setting("one-7", "limits.memory"), "128MiB");
         assert!(host.inside("one-7", "cat /sys/class/net/eth1/address").contains("02:00:c0:a8:00:02"));
         host.inside("one-7", "touch /root/again && ls -ln /root/again /data/written | grep -q ' 0  *0 '");
-        // An Open vSwitch port of an interface that came later goes, too, when the instance stops.
+        // Stopping the instance also removes the Open vSwitch port of a hotplugged NIC.
         ports_dropped(host);
         restart(host, "reset");
         assert_eq!(ports_dropped(host), "--if-exists del-port onebr0 one-7-1\n");
         assert!(host.inside("one-7", "ls /sys/class/net").contains("eth1"));
 
-        // One that went down by itself runs after a reboot, however often the script is called for it.
+        // A reboot starts an instance that had stopped on its own, whether the script is called once or twice.
         host.ok(&[host.client(), "stop", "-f", "one-7"]);
         for _ in 0..if host.driver == "lxd" { 2 } else { 1 } {
             host.done("reboot", &OF_ONE7, None);
@@ -216,7 +217,7 @@ impl Life<'_> {
         let Self { host, running, .. } = self;
         host.inside("one-7", "touch /data/written; echo before >/state");
         assert_eq!(host.done("snapshot_create", &["one-7", "0", "7", "host"], None), "snap-0\n");
-        // A VM with snapshots is saved with them, on this host; monitoring neither tells of it nor misses others for it.
+        // A VM with snapshots stays on this host when saved. Monitoring hides it without suppressing SYNC_STATE.
         host.done("save", &["one-7", CHECKPOINT, "host", "7", "host"], None);
         assert_eq!(host.status("one-7"), "STOPPED");
         let status = probe(host, "vm/status/stead-vm-status.sh");
@@ -229,7 +230,7 @@ impl Life<'_> {
         host.done("snapshot_delete", &["one-7", "snap-0", "7", "host"], None);
         host.done("snapshot_delete", &["one-7", "snap-0", "7", "host"], None);
 
-        // What cannot be saved goes on.
+        // If the save fails, the VM keeps running.
         let taken = "/var/lib/one//datastores/0/7/taken";
         host.ok(&["mkdir", "-p", &format!("{taken}/x")]);
         let failed = host.call("save", &["one-7", taken, "host", "7", "host"], None);
@@ -237,12 +238,12 @@ impl Life<'_> {
         assert_eq!(host.status("one-7"), "RUNNING");
         assert_eq!(host.setting("one-7", "user.one_status"), "1");
         let elsewhere = host.call("save", &["one-7", "/etc/checkpoint", "host", "7", "host"], None);
-        assert!(elsewhere.code == 1 && elsewhere.stderr.contains("is not in"), "{}", elsewhere.stderr);
+        assert!(elsewhere.code == 1 && elsewhere.stderr.contains("is outside the datastore directory"), "{}", elsewhere.stderr);
 
-        // The file is the disk's.
+        // Without process state, the guest's files are still preserved on its disks.
         let saved = host.call("save", &["one-7", CHECKPOINT, "host", "7", "host"], None);
         assert_eq!(saved.code, 0, "{}", saved.stderr);
-        assert!(saved.stderr.contains("the processes' state cannot be kept"), "{}", saved.stderr);
+        assert!(saved.stderr.contains("cannot save the process state"), "{}", saved.stderr);
         assert_eq!(host.status("one-7"), "absent");
         host.clean();
         host.done("restore", &[CHECKPOINT, "host", "one-7", "7", "host"], Some(running));
@@ -250,8 +251,8 @@ impl Life<'_> {
         assert_eq!(host.inside("one-7", "ls /data"), "lost+found\nwritten\n");
     }
 
-    /// A guest that hears nothing: a shutdown ends with an error and leaves everything as it was for monitoring; a cancel
-    /// wins, after it and while it lasts.
+    /// Tests a guest that ignores shutdown requests. The shutdown fails and monitoring still reports the VM as running.
+    /// A cancel succeeds both after and during the shutdown.
     fn deaf(&self) {
         let host = &self.host;
         let deafen = || {
@@ -280,7 +281,7 @@ impl Life<'_> {
             "{asked} >/dev/null 2>&1 & while flock -n /run/stead-one/locks/one-7 true; do sleep 0.05; done"
         );
         host.ok(&["sh", "-c", &begin]);
-        assert_eq!(status(), shown, "one that is being shut down runs");
+        assert_eq!(status(), shown, "a VM must be reported as running while it shuts down");
         self.cancelled();
     }
 
@@ -298,10 +299,11 @@ impl Life<'_> {
         host.clean();
         host.ok(&["test", "-s", &format!("{DIRECTORY}/idmaps.lxd")]);
 
-        // Forced, and for one that is gone already. The host's end of the interface was left by the last run.
+        // Test cancel, also on an instance that no longer exists. A stale host interface from the last run must not
+        // block the deploy.
         host.ok(&["ip", "link", "add", "one-7-0", "type", "veth", "peer", "name", "left"]);
         self.deploy();
-        // Deployed anew, root is root still: the owners were not shifted twice.
+        // After the redeploy, root still owns its files, so the owners were not shifted twice.
         host.inside("one-7", "touch /again && ls -ln /written | grep -q ' 0  *0 '");
         host.done("cancel", &OF_ONE7, None);
         self.cancelled();
@@ -311,8 +313,8 @@ impl Life<'_> {
     }
 }
 
-/// A persistent image goes from one VM to the next with the owners that the engine gave its files; a disk is replaced by a
-/// new image. Root owns both.
+/// Tests that root owns the files of a persistent image reused from another VM, and of a disk replaced by a fresh
+/// image.
 fn reused_images(host: &Host<'_>) {
     let of_one9 = ["one-9", "host", "9", "host"];
     let deployed = |file: &str| {
@@ -327,16 +329,16 @@ fn reused_images(host: &Host<'_>) {
     host.prepare(9);
     assert_eq!(deployed("/sbin/init"), "2\n");
     host.done("cancel", &of_one9, None);
-    // An image without a system: the error says so, not only that the engine failed.
+    // For an image without an init, the error must include the cause from the LXC log.
     host.ok(&["mkfs.ext4", "-qF", &format!("{directory}/disk.0")]);
     let empty = host.call("deploy", &["/x", "host", "9", "host"], Some(&vm(9, "", "", "")));
-    assert!(empty.code == 1 && empty.stderr.contains("instance one-9 did not start: "), "{}", empty.stderr);
+    assert!(empty.code == 1 && empty.stderr.contains("instance one-9 failed to start: "), "{}", empty.stderr);
     assert!(empty.stderr.contains("Failed to exec \"/sbin/init\""), "{}", empty.stderr);
     host.clean();
     host.ok(&["rm", "-r", directory]);
 }
 
-/// Pinning and I/O limits as the kernel has them; PCI devices that cannot be given.
+/// Checks CPU pinning and I/O limits against the kernel, and checks that unusable PCI devices are rejected.
 pub fn devices(host: &Host<'_>) {
     host.prepare(8);
     host.ok(&["truncate", "-s", "24M", "/var/lib/one/datastores/0/8/disk.2"]);
@@ -344,11 +346,11 @@ pub fn devices(host: &Host<'_>) {
     let more = format!("{limited}<NUMA_NODE><CPUS>1</CPUS></NUMA_NODE>");
     let deploy = ["/x", "host", "8", "host"];
     host.done("deploy", &deploy, Some(&vm(8, "", &more, "")));
-    // One CPU alone would be a number of CPUs. LXD 5.0 leaves instances on all CPUs on these nodes: of it only what it was
-    // told is looked at.
+    // A single number would be read as a CPU count, so expect a range. LXD 5.0 does not apply pinning on these nodes,
+    // so only its setting is checked.
     assert_eq!(host.setting("one-8", "limits.cpu"), "1-1");
     if host.driver == "incus" {
-        eventually("it runs on the CPU that it is pinned to", || {
+        eventually("the instance runs on its pinned CPU", || {
             let allowed = host.inside("one-8", "grep Cpus_allowed_list /proc/self/status");
             allowed.trim() == "Cpus_allowed_list:\t1"
         });
@@ -361,8 +363,8 @@ pub fn devices(host: &Host<'_>) {
         })
         .map(|path| host.ok(&["cat", &path]))
         .collect();
-    assert!(limits.contains("500"), "no I/O limit: {limits:?}");
-    // All nodes' CPUs.
+    assert!(limits.contains("500"), "the I/O limit is not set: {limits:?}");
+    // The CPUs of all NUMA nodes are combined.
     host.done("cancel", &["one-8", "host", "8", "host"], None);
     let two = format!("{more}<NUMA_NODE><CPUS>0</CPUS></NUMA_NODE>");
     host.done("deploy", &deploy, Some(&vm(8, "", &two, "")));
@@ -372,7 +374,7 @@ pub fn devices(host: &Host<'_>) {
     let present = host.ok(&["sh", "-c", "ls /sys/bus/pci/devices 2>/dev/null | head -1"]);
     let present = (!present.is_empty()).then(|| present.trim().to_owned());
     let cases =
-        [(present, "cannot be given to a container"), (Some("0000:ff:1f.7".to_owned()), "has no PCI device")];
+        [(present, "its host driver provides no GPU or character device"), (Some("0000:ff:1f.7".to_owned()), "not found on this host")];
     for (address, why) in cases {
         let Some(address) = address else { continue };
         let pci = format!("<PCI><ADDRESS>{address}</ADDRESS></PCI>");
@@ -384,20 +386,21 @@ pub fn devices(host: &Host<'_>) {
     host.ok(&["rm", "-r", "/var/lib/one/datastores/0/8"]);
 }
 
-/// What Open vSwitch was told since the last time, but for what the engine told it.
+/// Returns and clears the logged `ovs-vsctl del-port` calls. Other calls come from the engine and are ignored.
 fn ports_dropped(host: &Host<'_>) -> String {
     let told = host.ok(&["sh", "-c", "cat /run/ovs-vsctl.log 2>/dev/null; rm -f /run/ovs-vsctl.log"]);
     told.lines().filter(|l| l.contains("del-port")).map(|l| format!("{l}\n")).collect()
 }
 
-/// By the path and with the arguments of OpenNebula's client (seen with 6.6.3 and 7.4.0), which sends its configuration.
+/// Runs a probe with the path, arguments and stdin that OpenNebula's monitoring client uses (observed with 6.6.3 and
+/// 7.4.0).
 fn probe(host: &Host<'_>, path: &str) -> String {
     let driver = host.driver;
     let line = format!("/var/tmp/one/im/{driver}.d/../{driver}-probes.d/{path} {driver} 0 host");
     host.ok(&["sh", "-c", &format!("echo '<MONITOR_CONFIGURATION/>' | {line}")])
 }
 
-/// Twice, as 5.10 to 6.8 do for drivers of the name lxd; once otherwise.
+/// Restarts the VM. For the lxd driver the script is called twice, as OpenNebula 5.10 to 6.8 do.
 pub fn restart(host: &Host<'_>, script: &str) {
     let count =
         |host: &Host<'_>| host.inside("one-7", "cat /var/boots | wc -l").trim().parse::<u32>().unwrap();
@@ -409,18 +412,18 @@ pub fn restart(host: &Host<'_>, script: &str) {
         host.done(script, &of_one7, None);
     }
     assert_eq!(host.status("one-7"), "RUNNING");
-    eventually("it has started once more", || count(host) == before + 1);
+    eventually("the guest has booted again", || count(host) == before + 1);
     assert_eq!(host.setting("one-7", "user.one_status"), "1");
 }
 
-/// poll and the probes, with an instance of somebody else beside.
+/// Checks the output of `poll` and the probes against the kernel's counters.
 pub fn monitoring(host: &Host<'_>) {
     let line = host.done("poll", &["one-7", "host", "7", "host"], None);
     assert!(line.starts_with("STATE=a MEMORY="), "{line}");
     let memory: u64 = line.split("MEMORY=").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap();
     let (version, of_kernel, _) = kernel_says(host, "one-7", ["memory.usage_in_bytes", "memory.current"]);
-    println!("{}: memory {memory} KiB, cgroup v{version} says {} KiB", host.driver, of_kernel >> 10);
-    assert!((of_kernel >> 10).abs_diff(memory) < 2048, "{memory} KiB, the kernel says {of_kernel} bytes");
+    println!("{}: reported memory is {memory} KiB, cgroup v{version} shows {} KiB", host.driver, of_kernel >> 10);
+    assert!((of_kernel >> 10).abs_diff(memory) < 2048, "reported {memory} KiB, but the kernel shows {of_kernel} bytes");
     assert!((100..64 << 10).contains(&memory), "{memory} KiB");
     let probe = |path: &str| probe(host, path);
     let status = probe("vm/status/stead-vm-status.sh");
@@ -437,7 +440,7 @@ pub fn monitoring(host: &Host<'_>) {
     assert!(!system.contains("ID=-1"), "{system}");
     assert!(system.contains(&format!("HYPERVISOR={}\n", host.driver)), "{system}");
     assert!(probe("host/monitor/stead-host-usage.sh").contains("FREECPU="));
-    // A busy loop uses a core; as much as there is to have.
+    // Start a busy loop, which uses up to one core.
     host.ok(&[
         "sh",
         "-c",
@@ -448,7 +451,8 @@ pub fn monitoring(host: &Host<'_>) {
     ]);
     let poll = || host.done("poll", &["one-7", "host", "7", "host"], None);
     let cpu_time = || kernel_says(host, "one-7", ["cpuacct.usage", "cpu.stat"]);
-    // The second poll counts from a moment within the first to one within itself.
+    // The second poll measures the interval between the two polls. Read the kernel's counter around each poll to bound
+    // the result.
     let (_, before, began) = cpu_time();
     poll();
     let (_, first, from) = cpu_time();
@@ -459,20 +463,20 @@ pub fn monitoring(host: &Host<'_>) {
     let least = (last - first) as f64 * 100.0 / (ended - began) as f64;
     let most = (after - before) as f64 * 100.0 / (to - from) as f64;
     let cpu: f64 = line.trim().split("CPU=").nth(1).unwrap().parse().unwrap();
-    println!("{}: CPU {cpu} %, by the kernel's counter {least:.0} to {most:.0} %", host.driver);
+    println!("{}: reported CPU is {cpu}%, the kernel's counter gives {least:.0}% to {most:.0}%", host.driver);
     let fits = (least - 15.0..most + 15.0).contains(&cpu);
     assert!((5.0..=250.0).contains(&cpu) && fits, "{line}, kernel: {least} to {most}");
 }
 
-/// What the kernel counts for an instance: whether on cgroup v1 or v2, the count in bytes or nanoseconds, and when that was,
-/// in nanoseconds of the node's clock.
+/// Reads an instance's cgroup counter. Returns the cgroup version, the value in bytes or nanoseconds, and the node's
+/// time in nanoseconds.
 fn kernel_says(host: &Host<'_>, instance: &str, files: [&str; 2]) -> (u8, u64, u64) {
     for (version, file) in [1, 2].into_iter().zip(files) {
         let find = ["find", "/sys/fs/cgroup", "-path", &format!("*payload*{instance}/{file}")];
         if let Some(path) = host.run(&find, "").stdout.lines().next() {
             let text = host.ok(&["sh", "-c", &format!("cat '{path}'; date +%s%N")]);
             let at_ns = text.lines().last().unwrap().parse().unwrap();
-            // cpu.stat has lines, and counts microseconds.
+            // cpu.stat has several fields and counts in microseconds.
             let number = match text.lines().find_map(|l| l.strip_prefix("usage_usec ")) {
                 Some(usec) => usec.trim().parse::<u64>().unwrap() * 1000,
                 None => text.lines().next().unwrap().trim().parse().unwrap(),
@@ -480,5 +484,5 @@ fn kernel_says(host: &Host<'_>, instance: &str, files: [&str; 2]) -> (u8, u64, u
             return (version, number, at_ns);
         }
     }
-    panic!("no {files:?} of {instance} in /sys/fs/cgroup");
+    panic!("found none of {files:?} for {instance} in /sys/fs/cgroup");
 }

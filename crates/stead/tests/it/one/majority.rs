@@ -1,5 +1,5 @@
-//! Members of the engine's cluster that die: the others go on deploying while they are a majority, and say who is missing when they
-//! are not.
+//! Tests deploys after cluster members fail. They must succeed while a quorum remains, and name the missing members
+//! once it is lost.
 
 use super::{alone, host::*};
 use crate::common::{World, eventually};
@@ -21,7 +21,7 @@ fn a_member_that_dies_keeps_no_other_from_deploying() {
     );
     w.ok(&["up", &w.file(cluster, &file)]);
     let hosts = NODES.map(|node| Host { world: &w, cluster, node, driver: "incus", local: false });
-    // The database's leader is the one that is missed most.
+    // Fail the database leader, because that is the most disruptive case.
     let members = hosts[0].ok(&["incus", "cluster", "list", "--format", "csv"]);
     let leader = members.lines().find(|l| l.contains("database-leader")).unwrap();
     let (leading, others): (Vec<_>, Vec<_>) =
@@ -46,8 +46,8 @@ fn a_member_that_dies_keeps_no_other_from_deploying() {
     };
     deployed(1);
 
-    // In `make faults` its connections stay open, as when its host loses power: the engine notices after half a minute, but on a busy
-    // machine it has once not found its new leader in two. Otherwise they are reset, as those of a daemon that has crashed.
+    // Long runs leave the leader's connections open, as after a power loss. The engine normally notices within 30 s,
+    // but can take over two minutes on a busy machine. Short runs reset the connections, as after a daemon crash.
     leader.ok(&["nft", "table ip gone { chain in { type filter hook input priority 0; }; }"]);
     signal(leader, "STOP");
     if !has_time() {
@@ -55,7 +55,7 @@ fn a_member_that_dies_keeps_no_other_from_deploying() {
     }
     deployed(2);
 
-    // Killed, and not started again: the last one is no majority.
+    // Kill a second member and prevent its restart, so that the cluster loses quorum.
     third.ok(&["mv", DAEMON, &format!("{DAEMON}.gone")]);
     signal(third, "KILL");
     let refused = deploy(3);
@@ -70,10 +70,10 @@ fn a_member_that_dies_keeps_no_other_from_deploying() {
     );
     assert_eq!(host.leftovers().lines().filter(|l| l.contains("one-3")).count(), 0);
 
-    // With one of them back there is a majority again.
+    // Bringing one member back restores quorum.
     leader.ok(&["nft", "delete table ip gone"]);
     signal(leader, "CONT");
-    eventually("the majority deploys again", || {
+    eventually("deploys succeed again", || {
         let answer = deploy(3);
         println!("{}", answer.stderr);
         answer.code == 0

@@ -1,12 +1,13 @@
-//! Two members of one engine cluster that share the datastores: what another member holds is neither harmed nor left behind.
+//! Tests two members of one engine cluster with shared datastores. Neither may damage or leak an instance on the other
+//! member.
 
 use super::{host::*, moves::NAMES};
 use crate::common::eventually;
 
 const ROOT: &str = "/var/lib/incus/storage-pools/default/containers/one-8/rootfs";
 
-/// A VM that runs on one host, and everything that could be asked of the other one for it. Then the guest powers itself off,
-/// for which OpenNebula calls no driver, and the other host is to run, cancel or forget it.
+/// Calls every script on the wrong host for a running VM. Then the guest powers itself off, which OpenNebula does not
+/// pass to the driver, and the other host must deploy, cancel or clean up the VM.
 pub fn another_members_instance(hosts: &[Host<'_>; 2]) {
     let [one, two] = hosts;
     let [a, b] = NAMES;
@@ -20,13 +21,13 @@ pub fn another_members_instance(hosts: &[Host<'_>; 2]) {
 
     every_script_is_refused(one, two, &document, &running);
 
-    // Twice in a row, each way.
+    // Move the VM twice in each direction.
     for (from, to, name) in [(one, two, b), (two, one, a), (one, two, b), (two, one, a)] {
         power_off(from);
-        // Its host cannot be reached: nothing is deleted, and the error says what to do.
+        // If the old host is unreachable, nothing is deleted and the error includes the command to run there.
         from.ok(&["touch", down]);
         let refused = to.call("deploy", &["/x", name, "8", name], Some(&document));
-        let says = format!("instance one-8 is stopped on member {}", from.node);
+        let says = format!("instance one-8 is stopped on cluster member {}", from.node);
         assert!(refused.code == 1 && refused.stderr.contains(&says), "{}", refused.stderr);
         assert!(refused.stderr.contains("/vmm/incus/release one-8 "), "{}", refused.stderr);
         assert_eq!(from.ok(&["cat", &format!("{ROOT}/precious")]), "precious\n");
@@ -38,39 +39,41 @@ pub fn another_members_instance(hosts: &[Host<'_>; 2]) {
         );
         from.clean();
     }
-    // A member that runs it is not asked to release it.
+    // `release` fails for a running instance.
     let held = one.call("release", &["one-8", one.node, a, "8", a], None);
     assert!(held.code == 1 && held.stderr.contains("instance one-8 is already running"), "{}", held.stderr);
 
-    // Saved with a snapshot it stays where it is; restored on the other host, it is there without.
+    // A saved VM with a snapshot stays on its member. Restoring it on the other host works, but drops the snapshot.
     one.done("snapshot_create", &["one-8", "0", "8", a], None);
     let checkpoint = "/var/lib/one//datastores/0/8/checkpoint";
     one.done("save", &["one-8", checkpoint, a, "8", a], None);
     two.done("restore", &[checkpoint, b, "one-8", "8", b], Some(&running));
     assert_eq!(two.inside("one-8", "cat /precious"), "precious\n");
 
-    // Stopped, it is cancelled through its member.
+    // Cancelling a stopped instance from another host releases it on its member.
     power_off(two);
     one.done("cancel", &["one-8", a, "8", a], None);
     assert_eq!(one.status("one-8"), "absent");
     two.clean();
 
-    // Terminated after the guest powered itself off: OpenNebula deletes the directory, and no script is called.
+    // When the VM is terminated after the guest powered off, OpenNebula deletes its directory without calling a script.
     two.done("deploy", &["/x", b, "8", b], Some(&document));
     power_off(two);
     let remains = "echo '<x/>' | /var/tmp/one/im/incus.d/../incus-probes.d/host/system/stead-vm-remains.sh";
     two.ok(&["rm", "-r", "/var/lib/one/datastores/0/8"]);
     let look = || hosts.iter().map(|host| host.ok(&["sh", "-c", remains])).collect::<String>();
     assert_eq!((look(), two.status("one-8").as_str()), (String::new(), "STOPPED"));
-    // It has to be gone for some minutes.
+    // Backdate the marker to skip the grace period.
     two.ok(&["touch", "-d", "1 hour ago", "/run/stead-one/gone/one-8"]);
     assert_eq!((look(), two.status("one-8").as_str()), (String::new(), "absent"));
     two.clean();
 }
 
-/// As a guest does it. A signal is lost while init has no handler yet, and the command may end with the guest.
+/// Powers off the instance from inside the guest. The signal is repeated because init may not have a handler yet, and
+/// the exec may fail as the guest exits.
 fn power_off(host: &Host<'_>) {
-    // While the engine puts it down it is stopped, running again, and stopped: only after this setting is it the last.
+    // During shutdown the engine reports stopped, running and stopped again. Only `volatile.last_state.power` shows the
+    // final state.
     let is_off = || {
         host.run(&[host.client(), "exec", "one-8", "--", "/bin/sh", "-c", "kill -PWR 1"], "");
         host.setting("one-8", "volatile.last_state.power") == "STOPPED" && host.status("one-8") == "STOPPED"
@@ -112,12 +115,12 @@ fn every_script_is_refused(one: &Host<'_>, two: &Host<'_>, document: &str, runni
     for (script, own, stdin) in calls {
         let arguments = [own, &["8", b][..]].concat();
         let refused = two.call(script, &arguments, *stdin);
-        let says = ["instance one-8 is on member node1", "instance one-8 is running on member node1"];
+        let says = ["instance one-8 is on cluster member node1", "instance one-8 is running on cluster member node1"];
         assert!(refused.code == 1, "{script}: {}{}", refused.stdout, refused.stderr);
         assert!(says.iter().any(|s| refused.stderr.contains(s)), "{script}: {}", refused.stderr);
-        assert_eq!(state(), before, "{script} changed it");
+        assert_eq!(state(), before, "{script} modified the instance");
     }
-    // Looking tells nothing of it either.
+    // Monitoring on the other host does not report the instance.
     assert_eq!(two.done("poll", &["one-8", b, "8", b], None), "STATE=-\n");
     assert!(!two.done("poll", &["-t"], None).contains("one-8"));
     assert_eq!(one.inside("one-8", "cat /precious; ls /tmp"), "precious\nsince-when\n");

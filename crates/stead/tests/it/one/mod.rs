@@ -1,4 +1,4 @@
-//! The OpenNebula driver on real engines: its scripts called as `one_vmm_exec` calls them, on nodes of our own clusters.
+//! Tests the OpenNebula driver against real engines on Stead nodes, calling its scripts the way `one_vmm_exec` does.
 
 mod console;
 mod disks;
@@ -23,8 +23,8 @@ use stead_testkit::{
     parts::Parts,
 };
 
-/// One test at a time: loop devices are the kernel's, and the paths behind them are the same on all hosts, so a test
-/// could not tell its own from those of others.
+/// Serialises these tests. Loop devices are shared by all nodes on the kernel and every host uses the same paths, so
+/// concurrent tests could not identify their own devices.
 fn alone() -> MutexGuard<'static, ()> {
     static LOOPS: Mutex<()> = Mutex::new(());
     LOOPS.lock().unwrap_or_else(PoisonError::into_inner)
@@ -55,11 +55,11 @@ fn twenty_vms_at_once_and_broken_ones_among_them() {
     let _alone = alone();
     with_host("twenty_vms_at_once_and_broken_ones_among_them", "one-many", "incus", "6.6.0", |host| {
         let mut parts = Parts::new();
-        let together = parts.run("twenty at once", || twenty_at_once(host));
+        let together = parts.run("concurrent deploys", || twenty_at_once(host));
         for id in MANY {
             cancel(host, id);
         }
-        parts.run("one after the other", || {
+        parts.run("sequential deploys", || {
             let began = Instant::now();
             for id in MANY.take(4) {
                 deploy(host, id);
@@ -70,7 +70,8 @@ fn twenty_vms_at_once_and_broken_ones_among_them() {
             }
             if let Some(together) = together {
                 let (together, apart) = (together.as_secs_f64(), alone * count as f64);
-                println!("{count} VMs deployed at once in {together:.1} s, one alone in {alone:.2} s: {:.1} times as fast as one after the other", apart / together);
+                println!("{count} concurrent deploys took {together:.1} s and a single one takes {alone:.2} s, a \
+                 speedup of {:.1} over sequential deploys", apart / together);
             }
         });
         parts.run("locks", || locks(host));
@@ -79,7 +80,7 @@ fn twenty_vms_at_once_and_broken_ones_among_them() {
     });
 }
 
-/// The VMs of [`twenty_vms_at_once_and_broken_ones_among_them`].
+/// The VM IDs for [`twenty_concurrent_deploys_with_some_failures`].
 const MANY: Range<u32> = 100..120;
 
 fn deploy(host: &Host<'_>, id: u32) {
@@ -91,13 +92,13 @@ fn cancel(host: &Host<'_>, id: u32) {
     host.done("cancel", &[&format!("one-{id}"), "host", &id.to_string(), "host"], None);
 }
 
-/// Three of them have nothing to mount. Returns how long all took together.
+/// Deploys 20 VMs concurrently, three of which have a blank root disk. Returns the total time.
 fn twenty_at_once(host: &Host<'_>) -> Duration {
     let broken = |id: u32| id.is_multiple_of(7);
     for id in MANY {
         host.prepare(id);
         if broken(id) {
-            // The deploy fails after the instance was made.
+            // A blank root disk makes the deploy fail after the instance has been created.
             host.ok(&["truncate", "-s", "24M", "/tmp/blank"]);
             host.ok(&["cp", "/tmp/blank", &format!("/var/lib/one/datastores/0/{id}/disk.0")]);
         }
@@ -121,7 +122,7 @@ fn twenty_at_once(host: &Host<'_>) -> Duration {
         let name = format!("one-{id}");
         if broken(*id) {
             assert_eq!(answer.code, 1, "{name}: {}", answer.stderr);
-            assert!(answer.stderr.contains("disk 0 is blank"), "{}", answer.stderr);
+            assert!(answer.stderr.contains("disk 0 has no filesystem"), "{}", answer.stderr);
             assert_eq!(host.status(&name), "absent");
         } else {
             assert_eq!((answer.code, answer.stdout.trim()), (0, name.as_str()), "{}", answer.stderr);
@@ -129,20 +130,20 @@ fn twenty_at_once(host: &Host<'_>) -> Duration {
             host.inside(&name, &format!("echo {id} >/mine"));
         }
     }
-    // Of all of them at once; the first call has no earlier reading and looks twice.
+    // Time the monitor probe. Run it twice, because the first run has no saved reading and takes longer.
     let probe = ["bash", "-c", "time -p /var/tmp/one/im/incus-probes.d/vm/monitor/stead-vm-monitor.sh"];
     host.run(&probe, "");
     let told = host.run(&probe, "");
     assert_eq!(told.stdout.lines().count(), 17, "{}", told.stdout);
-    println!("17 running instances are monitored, the program's start included: {}", told.stderr);
-    // Each has its own disk.
+    println!("monitoring 17 running instances, including process startup: {}", told.stderr);
+    // Each VM has its own disk.
     for id in MANY.filter(|id| !broken(*id)) {
         assert_eq!(host.inside(&format!("one-{id}"), "cat /mine"), format!("{id}\n"));
     }
     together
 }
 
-/// The lock of another VM holds up nobody who does not need it.
+/// Tests that a VM's lock blocks scripts for that VM only.
 fn locks(host: &Host<'_>) {
     let hold = "touch $0; flock --no-fork $0 sh -c 'echo $$; exec sleep 300' &"
         .replace("$0", "/run/stead-one/locks/one-100");
@@ -156,18 +157,18 @@ fn locks(host: &Host<'_>) {
         let began = Instant::now();
         deploy(host, 101);
         let took = began.elapsed();
-        println!("with the lock of another held, one is deployed in {:.2} s", took.as_secs_f64());
-        assert!(!waits.is_finished(), "the lock of a VM keeps nobody from it");
+        println!("deploying while another VM is locked took {:.2} s", took.as_secs_f64());
+        assert!(!waits.is_finished(), "the deploy did not wait for its VM's lock");
         let released = Instant::now();
         host.ok(&["sh", "-c", &format!("kill {}", holder.trim())]);
-        assert!(waits.join().unwrap() > released, "the VM's lock held up nobody");
+        assert!(waits.join().unwrap() > released, "the deploy finished before its VM's lock was released");
     });
     for id in [100, 101] {
         cancel(host, id);
     }
 }
 
-/// The script is killed at every moment of a deploy. The next one works, and nothing is left of either.
+/// Kills a deploy at successive points in time. Each time, the next deploy must succeed and leave nothing behind.
 #[test]
 fn a_deploy_killed_at_any_moment_is_done_over() {
     let _alone = alone();
@@ -182,7 +183,7 @@ fn a_deploy_killed_at_any_moment_is_done_over() {
         let of_one7 = ["one-7", "host", "7", "host"];
         let mut killed = 0;
         for tenths in 0.. {
-            // Finer where the disks are mapped.
+            // Use 40 ms steps, so that some kills land while the disks are being mapped.
             let seconds = format!("{:.2}", f64::from(tenths) * 0.04);
             let script = format!(
                 "/var/tmp/one/vmm/incus/deploy /x host 7 host </run/document >/dev/null 2>&1 & p=$!; sleep {seconds}; \
@@ -192,7 +193,7 @@ fn a_deploy_killed_at_any_moment_is_done_over() {
             if code.trim() == "0" {
                 break;
             }
-            assert!(tenths < 200, "the deploy never ends");
+            assert!(tenths < 200, "the deploy never finished before it was killed");
             killed += 1;
             let again = host.call("deploy", &deploy, Some(&document));
             assert!(again.code == 0, "killed after {seconds} s: {}", again.stderr);
@@ -202,10 +203,10 @@ fn a_deploy_killed_at_any_moment_is_done_over() {
             host.done("cancel", &of_one7, None);
             host.clean();
         }
-        println!("killed at {killed} moments");
+        println!("killed the deploy {killed} times");
         assert!(killed > 3);
         host.done("cancel", &of_one7, None);
-        // Killed, and given up.
+        // Cancelling after a killed deploy also cleans up.
         let kill = "/var/tmp/one/vmm/incus/deploy /x host 7 host </run/document >/dev/null 2>&1 & p=$!; sleep 0.5; kill -9 $p; wait $p";
         host.run(&["sh", "-c", kill], "");
         host.done("cancel", &of_one7, None);
@@ -220,10 +221,10 @@ fn instances_of_others_are_imported_and_never_deleted() {
     with_host("instances_of_others_are_imported_and_never_deleted", "one-wild", "incus", "6.6.0", |host| {
         let mut parts = Parts::new();
         parts.run("imported", || imported(host));
-        parts.run("with the name of a VM", || {
+        parts.run("unmanaged instance with a VM's name", || {
             host.ok(&["incus", "init", "--empty", "one-50"]);
             let answer = host.call("deploy", &["/x", "host", "50", "host"], Some(&vm(50, "", "", "")));
-            let why = "which OpenNebula did not create";
+            let why = "was not created by OpenNebula";
             assert!(answer.code == 1 && answer.stderr.contains(why), "{}", answer.stderr);
             host.done("cancel", &["one-50", "host", "50", "host"], None);
             assert_eq!(host.status("one-50"), "STOPPED");
@@ -235,8 +236,7 @@ fn instances_of_others_are_imported_and_never_deleted() {
     });
 }
 
-/// An instance somebody made, with a name that looks like ours, becomes VM 42: stopped, started, given an interface, stopped
-/// for good.
+/// Imports an unmanaged instance with a VM-like name as VM 42, then stops it, starts it, hotplugs a NIC and cancels it.
 fn imported(host: &Host<'_>) {
     host.ok(&["incus", "init", "--empty", "one-9-copy", "-c", "limits.memory=128MiB", "-c", "limits.cpu=1"]);
     let root = "/var/lib/incus/storage-pools/default/containers/one-9-copy/rootfs";
@@ -273,12 +273,12 @@ fn imported(host: &Host<'_>) {
     host.clean();
 }
 
-/// Installed again nothing changes; uninstalled nothing stays.
+/// Tests that a second install changes nothing and that uninstall restores the remotes.
 fn installed_and_uninstalled(host: &Host<'_>) {
     let one = ["/usr/local/bin/stead", "one"];
     let remotes = ["--remotes", "/var/tmp/one"];
     let again = host.ok(&[&one[..], &["install"], &remotes].concat());
-    assert_eq!(again, "everything is installed already\n");
+    assert_eq!(again, "the driver is already installed and up to date\n");
     let check = host.run(&[&one[..], &["check", "--driver", "incus"], &remotes].concat(), "").stdout;
     for line in
         ["engine", "storage pool", "datastores", "loop devices", "qcow2", "ceph", "context disk", "sudo"]
@@ -286,21 +286,21 @@ fn installed_and_uninstalled(host: &Host<'_>) {
         assert!(check.lines().any(|l| l.starts_with(line)), "{line} is missing:\n{check}");
     }
     assert!(check.contains("oneadmin ALL=(root) NOPASSWD: /usr/local/bin/stead one run *"), "{check}");
-    // OpenNebula's network drivers call lxc for VMs of that driver; the node has Incus.
+    // OpenNebula's network drivers run lxc for the lxd driver, but this node has only Incus.
     let check = host.run(&[&one[..], &["check", "--driver", "lxd"], &remotes].concat(), "").stdout;
     assert!(check.lines().any(|l| l.starts_with("networks") && l.contains("limited")), "{check}");
     host.ok(&[&one[..], &["uninstall"], &remotes].concat());
     let twice = host.ok(&[&one[..], &["uninstall"], &remotes].concat());
-    assert_eq!(twice, "nothing of the driver is installed\n");
+    assert_eq!(twice, "the driver is not installed\n");
     assert_eq!(host.ok(&["sh", "-c", Host::REMOTES]), host.ok(&["cat", "/var/lib/one/remotes"]));
 }
 
-/// Scripts come as oneadmin, by a real sudo with the rule that `stead one check` prints and no other.
+/// Runs the scripts as oneadmin through real sudo, with only the rule that `stead one check` prints.
 #[test]
 fn oneadmin_runs_scripts_by_sudo() {
     let _alone = alone();
     with_host("oneadmin_runs_scripts_by_sudo", "one-sudo", "incus", "6.6.0", |host| {
-        // Not in the image: Debian's package, if it can be had.
+        // The image does not include sudo, so download Debian's package.
         let packages = host.world.state.join("packages");
         fs::create_dir(&packages).unwrap();
         let got = Command::new("timeout")
@@ -322,13 +322,14 @@ fn oneadmin_runs_scripts_by_sudo() {
             host.run(&["runuser", "-u", "oneadmin", "--", "env", "-i", path, "sh", "-c", command], input)
         };
         let deploy = "/var/tmp/one/vmm/incus/deploy /x host 7 host";
-        // Without the rule nothing happens, and OpenNebula is not told to copy its scripts again (42).
+        // Without the rule the script fails. It must not exit with 42, which would make OpenNebula copy the scripts
+        // again.
         let refused = admin(deploy, &vm(7, "", NIC, ""));
         assert!(refused.code == 1 && refused.stdout.is_empty(), "{}: {}", refused.code, refused.stderr);
         assert!(refused.stderr.contains("sudo: "), "{}", refused.stderr);
         let check = "/usr/local/bin/stead one check --driver incus";
         let told = admin(check, "").stdout;
-        let (_, rule) = told.split_once("put into /etc/sudoers.d/stead-one: ").unwrap();
+        let (_, rule) = told.split_once("add this rule to /etc/sudoers.d/stead-one: ").unwrap();
         let rule = format!("{}\n", rule.lines().next().unwrap().trim());
         host.run(&["sh", "-c", "umask 227; cat >/etc/sudoers.d/stead-one"], &rule);
         host.ok(&["visudo", "--check", "--strict"]);
@@ -351,7 +352,7 @@ fn oneadmin_runs_scripts_by_sudo() {
     });
 }
 
-/// On a kernel of Debian, with network block devices and ISO 9660, and nodes with the datastores' programs.
+/// Runs the datastore tests on Debian's kernel, which has nbd and ISO 9660, with the storage tools installed.
 fn disks_of_every_kind(test: &str, cluster: &'static str, driver: &'static str) {
     if lacks_programs(test, &["qemu-system-x86_64"]) {
         return;
@@ -365,7 +366,7 @@ fn disks_of_every_kind(test: &str, cluster: &'static str, driver: &'static str) 
 #[test]
 fn disks_of_every_kind_of_datastore_on_incus() {
     let test = "disks_of_every_kind_of_datastore_on_incus";
-    // Seven minutes by emulation. CI has raw disks in namespaces, and logical volumes in the next test but one.
+    // This takes seven minutes under emulation. CI covers raw disks in namespaces, and LVM in the cgroup v2 test below.
     if lacks_time(test) {
         return;
     }
@@ -375,14 +376,14 @@ fn disks_of_every_kind_of_datastore_on_incus() {
 #[test]
 fn disks_of_every_kind_of_datastore_on_lxd() {
     let test = "disks_of_every_kind_of_datastore_on_lxd";
-    // Another quarter of an hour by emulation, for what raw disks show in namespaces: who owns what is on them.
+    // This takes another 15 minutes under emulation, and the raw disk tests already cover file ownership on LXD.
     if lacks_time(test) {
         return;
     }
     disks_of_every_kind(test, "one-disks-lxd", "lxd");
 }
 
-/// On a kernel of Debian, with cgroup v2 alone and device mapper, which nodes in namespaces do not have here.
+/// Runs on Debian's kernel, because namespace nodes may lack pure cgroup v2 and device mapper.
 #[test]
 fn values_of_cgroup_v2_and_logical_volumes_on_a_kernel_of_its_own() {
     let test = "values_of_cgroup_v2_and_logical_volumes_on_a_kernel_of_its_own";
@@ -393,7 +394,7 @@ fn values_of_cgroup_v2_and_logical_volumes_on_a_kernel_of_its_own() {
     with_machine(test, "one-qemu", "incus", "6.6.0", "backend: qemu, memory: 1GiB", |host| {
         host.ok(&["test", "-e", "/sys/fs/cgroup/cgroup.controllers"]);
         host.prepare(7);
-        // As the LVM transfer driver leaves a volume: a link to a link to the device.
+        // Create the volume as the LVM transfer driver does, with two levels of symlinks to the device.
         let volume = "set -e; truncate -s 64M /var/lib/one/volume; l=$(losetup -f --show /var/lib/one/volume); \
                       dmsetup create vg--one--0-lv--one--7--2 --table \"0 65536 linear $l 0\" && dmsetup mknodes; \
                       mkdir /dev/vg-one-0; ln -s ../mapper/vg--one--0-lv--one--7--2 /dev/vg-one-0/lv-one-7-2; \
@@ -414,9 +415,9 @@ fn values_of_cgroup_v2_and_logical_volumes_on_a_kernel_of_its_own() {
         host.done("resize_disk", &["one-7", "2", "64", "x", "host", "7", "host"], Some(&document));
         let size = host.inside("one-7", "df -k /data | grep data");
         let size: u64 = size.split_whitespace().rev().nth(4).unwrap().parse().unwrap();
-        assert!(size > 48 << 10, "the volume's filesystem has not grown: {size} KiB");
+        assert!(size > 48 << 10, "the volume's filesystem did not grow: {size} KiB");
         host.done("cancel", &["one-7", "host", "7", "host"], None);
-        // The volume is the transfer driver's to remove, and nothing uses it.
+        // The driver must leave the volume unused, so that the transfer driver can remove it.
         host.ok(&["dmsetup", "remove", "vg--one--0-lv--one--7--2"]);
         host.ok(&["losetup", "--detach", &device]);
         host.clean();

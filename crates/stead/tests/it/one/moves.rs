@@ -1,11 +1,11 @@
-//! Migration between hosts.
+//! Tests migration between hosts.
 
 use super::{alone, host::*, members};
 use crate::common::World;
 use std::{fs, process::Command, thread, time::Duration};
 
-/// Two hosts with the same datastores; what ssh is between OpenNebula's hosts is here a program of that name that has the
-/// test run the script on the other node.
+/// Uses two hosts with shared datastores. A fake `ssh` passes each call to the test, which runs the script on the other
+/// node.
 #[test]
 fn vms_move_between_members_of_a_cluster() {
     let test = "vms_move_between_members_of_a_cluster";
@@ -22,7 +22,7 @@ fn vms_move_between_hosts_that_share_datastores_only() {
     between(test, [("one-move-a", "node1"), ("one-move-b", "node1")], moves);
 }
 
-/// What OpenNebula calls the two hosts.
+/// OpenNebula's names for the two hosts.
 pub const NAMES: [&str; 2] = ["host-a", "host-b"];
 
 fn between(test: &str, places: [(&'static str, &'static str); 2], work: impl Fn(&[Host<'_>; 2])) {
@@ -43,7 +43,7 @@ fn between(test: &str, places: [(&'static str, &'static str); 2], work: impl Fn(
     for host in &hosts {
         host.install(&image, "6.6.0");
     }
-    // One filesystem on both nodes: the same loop device, for they share a kernel.
+    // The nodes share a kernel, so mounting one loop device on both gives them a shared filesystem.
     let datastores = w.state.join("datastores");
     fs::File::create(&datastores).unwrap().set_len(256 << 20).unwrap();
     assert!(Command::new("mkfs.ext4").arg("-qF").arg(&datastores).status().unwrap().success());
@@ -52,9 +52,9 @@ fn between(test: &str, places: [(&'static str, &'static str); 2], work: impl Fn(
     for host in &hosts {
         host.ok(&["mount", &device, "/var/lib/one/datastores"]);
     }
-    // Its arguments are -o OPTION … -- HOST SCRIPT ARGUMENT…; the answer comes back through the shared filesystem. While `down`
-    // is there no host can be reached; when `lost` is there the connection breaks after a restore, and does what that says.
-    // The agent's socket is noted.
+    // The fake ssh takes `-o OPTION … -- HOST SCRIPT ARGUMENT…` and exchanges the call and its result through the
+    // shared filesystem. If the file `down` exists, all hosts are unreachable. If `lost` exists, it is sourced after a
+    // restore and the connection then fails. The agent socket is recorded in `agent`.
     let ssh = "#!/bin/sh\nwhile [ \"$1\" != -- ]; do shift; done; shift\ncd /var/lib/one/datastores/ssh\necho $SSH_AUTH_SOCK >agent\n\
                [ ! -e down ] || { echo \"ssh: connect to host $1 port 22: No route to host\" >&2; exit 255; }\n\
                d=$(mktemp -d /var/lib/one/datastores/ssh/XXXXXX)\ncat >$d/input\necho \"$@\" >$d/new\n\
@@ -85,7 +85,7 @@ fn between(test: &str, places: [(&'static str, &'static str); 2], work: impl Fn(
                             [ -e $a ] && mv $a ${a%asked}taken && echo $PWD/${a%/asked}; done; true";
                 for call in hosts[0].ok(&["sh", "-c", take]).lines().map(str::to_owned) {
                     let answer = &answer;
-                    // One may ask the next.
+                    // Handle each call on its own thread, because a script may call another host in turn.
                     scope.spawn(move || answer(&call));
                 }
             }
@@ -122,43 +122,43 @@ fn moves(hosts: &[Host<'_>; 2]) {
     };
     assert!(runs_on(two) && !runs_on(one));
     assert_eq!(two.inside("one-7", "cat /state"), "moved\n");
-    // A cancel on the host that it left, as CLEANUP makes it, leaves it alone; what CLEANUP does not heed tells a VM that is
-    // given up from one that has moved in the cluster.
+    // OpenNebula's CLEANUP cancels the VM on the source host, which must not affect it. Within a cluster the cancel
+    // fails, which CLEANUP ignores.
     let left = one.call("cancel", &["one-7", a, "7", a], None);
     assert_eq!(left.code == 0, one.cluster != two.cluster, "{}", left.stderr);
     assert!(runs_on(two));
-    // Snapshots would be lost on the way.
+    // Migration is rejected if the VM has snapshots, because they would be lost.
     two.done("snapshot_create", &["one-7", "0", "7", b], None);
     let answer = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
     assert!(answer.code == 1 && answer.stderr.contains("snapshots"), "{}", answer.stderr);
     two.done("snapshot_delete", &["one-7", "snap-0", "7", b], None);
-    // What would keep the other host from it is found out before it is stopped: no connection, no bridge.
+    // An unreachable destination or a missing bridge is detected before the VM is stopped.
     two.inside("one-7", "touch /tmp/not-restarted");
     let down = "/var/lib/one/datastores/ssh/down";
     one.ok(&["touch", down]);
     let answer = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
     assert!(
-        answer.code == 1 && answer.stderr.contains("No route to host; ssh from this host to it"),
+        answer.code == 1 && answer.stderr.contains("No route to host; migration requires SSH access"),
         "{}",
         answer.stderr
     );
     one.ok(&["rm", down]);
     one.ok(&["ip", "link", "del", "onebr0"]);
     let answer = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
-    assert!(answer.code == 1 && answer.stderr.contains("no bridge onebr0 on this host"), "{}", answer.stderr);
+    assert!(answer.code == 1 && answer.stderr.contains("bridge onebr0 not found on this host"), "{}", answer.stderr);
     two.inside("one-7", "ls /tmp/not-restarted");
     one.ok(&["ip", "link", "add", "onebr0", "type", "bridge"]);
-    // The other host fails when it is stopped already: it goes on where it was.
+    // If the destination fails after the VM was stopped, the VM restarts on the source.
     let e2fsck = "/usr/local/sbin/e2fsck";
     one.ok(&["sh", "-c", &format!("printf '#!/bin/sh\\nexit 8\\n' >{e2fsck} && chmod +x {e2fsck}")]);
     let answer = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
-    assert!(answer.code == 1 && answer.stderr.contains("could not take over the VM"), "{}", answer.stderr);
+    assert!(answer.code == 1 && answer.stderr.contains("migration failed on host"), "{}", answer.stderr);
     assert!(runs_on(two) && !runs_on(one));
     assert_eq!(two.inside("one-7", "cat /state; ls /tmp"), "moved\nnot-restarted\n");
     one.clean();
     one.ok(&["rm", e2fsck]);
-    // Back again, asked on the frontend, which is no host: the VM's host does it. The answer of the other host is lost, and
-    // asked for once more. Then stopped there and started here.
+    // Migrate back through the frontend, which delegates to the VM's host. The first restore result is lost, so the
+    // call is retried. Then save the VM on one host and restore it on the other.
     one.ok(&["touch", "/var/lib/one/datastores/ssh/lost"]);
     let frontend = Host { local: true, ..*one };
     frontend.done("migrate_local", &["one-7", a, b, "7", b], Some(&document));
@@ -171,11 +171,12 @@ fn moves(hosts: &[Host<'_>; 2]) {
     assert!(runs_on(two) && !runs_on(one));
     assert_eq!(two.inside("one-7", "cat /state"), "moved\n");
 
-    // The other host is lost once it has begun: nobody here knows that the VM runs there, and it must not run twice.
+    // The destination becomes unreachable after it starts the VM. The source cannot confirm that, and must not start a
+    // second copy.
     one.ok(&["sh", "-c", "echo 'touch down' >/var/lib/one/datastores/ssh/lost"]);
     let lost = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
     let says = |answer: &Answer, what: &str| {
-        let sent = "instance one-7 was sent to host host-a, which may run it";
+        let sent = "cannot start instance one-7: it was migrated to host host-a and may be running there";
         assert!(answer.code == 1 && answer.stderr.contains(sent), "{}", answer.stderr);
         assert!(answer.stderr.contains(what), "{}", answer.stderr);
         assert!(runs_on(one) && !runs_on(two));
@@ -193,7 +194,7 @@ fn moves(hosts: &[Host<'_>; 2]) {
     two.clean();
 }
 
-/// Instances that OpenNebula did not make are in the engine's pool, and the engine moves them.
+/// Imported instances are stored in the engine's pool, so the engine migrates them.
 fn imported_ones_move(hosts: &[Host<'_>; 2]) {
     let [one, two] = hosts;
     one.ok(&["incus", "init", "--empty", "web", "--target", "node1"]);
