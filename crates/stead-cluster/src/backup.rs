@@ -1,6 +1,7 @@
-//! Backups of a Kubernetes cluster: what is in its database, with its keys, as one file on this host.
+//! Backs up and restores a Kubernetes cluster. A backup is one file on this host that contains the cluster's database
+//! and keys.
 //!
-//! Owns the file and the order in which a cluster returns to it. Its content is made and read by a control plane.
+//! This module manages the file and the order of a restore. A control plane node creates and reads the contents.
 
 use crate::{
     ClusterError, Events, Host, Layout, Record,
@@ -21,30 +22,30 @@ use stead_model::{
 };
 use tokio::fs::{File, OpenOptions};
 
-/// The directory of the engine of every node that can have backups.
+/// Kubernetes' state directory on a node.
 const ENGINE: &str = EngineFacts::KUBERNETES.directory;
 
-/// What a backup consists of.
+/// The files that a complete backup contains.
 const BACKUP_PARTS: [&str; 2] = ["keys.json", "snapshot.db"];
 
-/// Writes a backup of a cluster to a new file, which only its owner can read. Returns the file's size in bytes.
+/// Writes a backup of a cluster to a new file with mode 0600. Returns the file size in bytes.
 ///
 /// # Errors
-/// The file exists, the cluster does not run Kubernetes, or no control plane can make a backup.
+/// Fails if the file exists, the cluster does not run Kubernetes, or no control plane can create a backup.
 pub async fn save(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64, ClusterError> {
     let record = required(host, cluster)?;
     if file.symlink_metadata().is_ok() {
-        return Err(ClusterError::Refused(format!("{} exists already", file.display())));
+        return Err(ClusterError::Refused(format!("{} already exists", file.display())));
     }
     let folder = file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     if !folder.is_dir() {
-        return Err(ClusterError::Refused(format!("there is no directory {}", folder.display())));
+        return Err(ClusterError::Refused(format!("directory {} does not exist", folder.display())));
     }
     let (_, agent) = client_env::publisher(host, cluster, &record).await?;
     fetch(&host.layout(cluster), &agent, file).await
 }
 
-/// Has a control plane make a backup and writes it to a file of the cluster's own, in place of the last. Returns its path.
+/// Saves a backup in the cluster's state directory, replacing the previous one. Returns its path.
 pub(crate) async fn keep(layout: &Layout, agent: &Client) -> Result<PathBuf, ClusterError> {
     let file = layout.backup();
     fetch(layout, agent, &file).await?;
@@ -52,7 +53,7 @@ pub(crate) async fn keep(layout: &Layout, agent: &Client) -> Result<PathBuf, Clu
 }
 
 async fn fetch(layout: &Layout, agent: &Client, file: &Path) -> Result<u64, ClusterError> {
-    // The control plane has room for one.
+    // The control plane stores only one backup at a time, so concurrent backups must be serialised.
     let lock = layout.dir().join("backup.lock");
     let path = lock.clone();
     let turn = blocking("wait for another backup", move || stead_files::Lock::wait(&path)).await?;
@@ -63,16 +64,16 @@ async fn fetch(layout: &Layout, agent: &Client, file: &Path) -> Result<u64, Clus
     let Part(part) = &Part(part.into());
     let mut open = OpenOptions::new();
     open.write(true).create(true).truncate(true).mode(0o600);
-    let mut to = open.open(part).await.map_err(ClusterError::file("make", part))?;
+    let mut to = open.open(part).await.map_err(ClusterError::file("create", part))?;
     let path = format!("{ENGINE}/{BACKUP}");
     let size = agent.get_files(&path, &mut to).await?;
     to.sync_all().await.map_err(ClusterError::file("write", part))?;
     check(part)?;
-    fs::rename(part, file).map_err(ClusterError::file("make", file))?;
+    fs::rename(part, file).map_err(ClusterError::file("create", file))?;
     Ok(size)
 }
 
-/// A file under another name until it is whole; removed if it never becomes so.
+/// A partially written file, removed on drop unless it has been renamed.
 struct Part(PathBuf);
 
 impl Drop for Part {
@@ -81,12 +82,14 @@ impl Drop for Part {
     }
 }
 
-/// Returns a cluster to a backup, of itself or of another cluster: one control plane begins with it, then all other nodes join
-/// that one anew. The data of before stays on the control plane, in `replaced` beside the backup, until the next time.
+/// Restores a cluster from a backup, which may come from another cluster.
+///
+/// One control plane is reset to the backup, then all other nodes rejoin it. That control plane keeps its previous data
+/// in `replaced`, next to the backup, until the next restore.
 ///
 /// # Errors
-/// The file is no backup, a node does not answer, or the control plane cannot use it: then nothing has changed. Later
-/// failures are those of `up`, which can be run again.
+/// Nothing is changed if the file is not a backup, a node is unreachable, or the control plane rejects the backup.
+/// Later failures come from `up`, which can be rerun.
 pub async fn restore(
     host: &Host,
     cluster: &ClusterName,
@@ -107,15 +110,15 @@ pub async fn restore(
     let answers = join_all(others.iter().map(Client::status)).await;
     ClusterError::all(failures(answers))?;
 
-    events.node(&first, "engine", "begins with the backup");
+    events.node(&first, "engine", "restoring from the backup");
     let mut from = File::open(file).await.map_err(ClusterError::file("read", file))?;
     agent.put_files(ENGINE, &mut from).await?;
-    // From now on until all have left, nodes may belong to two clusters.
+    // Until all other nodes have been reset, the nodes may belong to two different clusters.
     record.restoring = Some(file.to_owned());
     record.save(&layout)?;
     let begin = ResetRequest { from_backup: true };
     if let Err(e) = agent.reset(&begin).await {
-        // It tries the backup out first, so it may be as it was.
+        // The node validates the backup first, so it may still be running unchanged.
         if agent.engine().await.is_ok_and(|e| matches!(e.state, EngineState::Online | EngineState::Evacuated))
         {
             record.restoring = None;
@@ -123,7 +126,7 @@ pub async fn restore(
         }
         return Err(e.into());
     }
-    // All others are members of what was before.
+    // All other nodes are still members of the old cluster.
     record.members = [first.clone()].into();
     record.leaving.clear();
     record.save(&layout)?;
@@ -145,16 +148,13 @@ fn required(host: &Host, cluster: &ClusterName) -> Result<Record, ClusterError> 
     match record.engine.has_control_planes() {
         true => Ok(record),
         false => Err(ClusterError::Refused(format!(
-            "cluster {cluster} runs {}, and only clusters of Kubernetes have backups",
+            "cluster {cluster} runs {}; backups are only supported for Kubernetes",
             record.engine
         ))),
     }
 }
 
-/// Whether the file is a whole backup.
-///
-/// # Errors
-/// [`ClusterError::Refused`], with what it lacks.
+/// Checks that the file is a complete backup.
 fn check(file: &Path) -> Result<(), ClusterError> {
     let refused = |why: String| Err(ClusterError::Refused(format!("{} {why}", file.display())));
     let mut sizes = BTreeMap::new();
@@ -163,7 +163,7 @@ fn check(file: &Path) -> Result<(), ClusterError> {
         let mut archive = tar::Archive::new(fs::File::open(file)?);
         for entry in archive.entries_with_seek()? {
             let entry = entry?;
-            // What is cut off is found at the end of the file only.
+            // A truncated entry can only be detected by comparing its end with the file length.
             let whole = entry.raw_file_position() + entry.size() <= length;
             sizes.insert(entry.path()?.into_owned(), if whole { entry.size() } else { 0 });
         }
@@ -174,9 +174,9 @@ fn check(file: &Path) -> Result<(), ClusterError> {
         Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => {
             return refused(format!("cannot be read: {e}"));
         }
-        // Not a tar at all, or one that is cut off within a header.
+        // The file is not a tar archive, or is truncated inside a header.
         _ if !sizes.keys().any(|path| path.starts_with(BACKUP)) => {
-            return refused("is no backup of a cluster".to_owned());
+            return refused("is not a cluster backup".to_owned());
         }
         _ => {}
     }
@@ -184,7 +184,7 @@ fn check(file: &Path) -> Result<(), ClusterError> {
         .iter()
         .find(|part| sizes.get(&Path::new(BACKUP).join(part)).is_none_or(|size| *size == 0))
     {
-        Some(part) => refused(format!("is not a whole backup: {part} is missing or cut off")),
+        Some(part) => refused(format!("is an incomplete backup: {part} is missing or truncated")),
         None => Ok(()),
     }
 }
@@ -200,7 +200,7 @@ mod tests {
         assert!(check(&file).unwrap_err().to_string().contains("cannot be read"));
         for content in [vec![], vec![0; 1024], b"backup".repeat(100)] {
             fs::write(&file, content).unwrap();
-            assert!(check(&file).unwrap_err().to_string().ends_with("is no backup of a cluster"));
+            assert!(check(&file).unwrap_err().to_string().ends_with("is not a cluster backup"));
         }
     }
 
@@ -224,10 +224,10 @@ mod tests {
         };
         let whole = archive(&[("keys.json", 9), ("snapshot.db", 5000)]);
         assert_eq!(says(&whole), "");
-        assert!(says(&archive(&[("keys.json", 9)])).ends_with("snapshot.db is missing or cut off"));
-        assert!(says(&archive(&[("keys.json", 9), ("snapshot.db", 0)])).ends_with("cut off"));
+        assert!(says(&archive(&[("keys.json", 9)])).ends_with("snapshot.db is missing or truncated"));
+        assert!(says(&archive(&[("keys.json", 9), ("snapshot.db", 0)])).ends_with("truncated"));
         for cut in (0..whole.len() - 1024).step_by(512) {
-            assert_ne!(says(&whole[..cut]), "", "cut off after {cut} bytes");
+            assert_ne!(says(&whole[..cut]), "", "truncated after {cut} bytes");
         }
     }
 }

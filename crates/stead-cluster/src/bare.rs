@@ -1,7 +1,7 @@
-//! Clusters of bare machines. `stead serve` boots them; here is what their nodes boot with, and how they become one cluster.
+//! Bare-metal clusters: generates the node specs that `stead serve` hands out, and joins the nodes into one cluster.
 //!
-//! Their files are as those of other clusters ([`Layout`]), below `metal` in the state directory. There are no machines and no networks to
-//! make: `up` and `down` do not know these clusters.
+//! These clusters use the usual [`Layout`], under `metal` in the state directory. Stead creates no machines or networks
+//! for them, so `up` and `down` do not manage them.
 
 use crate::{
     ClusterError, Events, Host, Layout, Record,
@@ -32,28 +32,21 @@ use stead_model::{
     node::RootUpper,
 };
 
-/// How long a bare machine may take to be running after a start: the firmware of large servers takes minutes.
+/// How long a bare-metal machine may take to boot. Firmware on large servers needs minutes.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(900);
-/// Pause between two looks at the nodes.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// Where the files of a cluster of bare machines are.
+/// Returns the file layout of a bare-metal cluster.
 pub(crate) fn layout(host: &Host, cluster: &ClusterName) -> Layout {
     Layout::new(&host.own.join("metal"), cluster)
 }
 
-/// Whether a cluster is one of bare machines.
-///
-/// # Errors
-/// Its record is damaged.
+/// Returns whether `cluster` is a bare-metal cluster.
 pub fn is_one(host: &Host, cluster: &ClusterName) -> Result<bool, ClusterError> {
     Ok(Record::load(&host.layout(cluster))?.is_none() && Record::load(&layout(host, cluster))?.is_some())
 }
 
-/// A client of a node's agent, if its machine is a bare one.
-///
-/// # Errors
-/// The files of its cluster are damaged.
+/// Returns a client for a node's agent, or `None` if the node is not a bare-metal machine.
 pub(crate) fn agent(
     host: &Host,
     cluster: &ClusterName,
@@ -69,29 +62,25 @@ pub(crate) fn agent(
     Ok(Some(Client::new(&operator, node, address, Arc::new(HostDialer))?))
 }
 
-/// A node and the machine that it is for.
+/// A node and the bare-metal machine it is assigned to.
 #[derive(Debug, Clone)]
 pub struct BareNode {
-    /// The interface that the machine boots by.
+    /// MAC address of the boot interface.
     pub mac: MacAddress,
-    /// What it boots with.
     pub spec: NodeSpec,
-    /// Its own kernel arguments: its disks and its `kernel_arguments`.
+    /// Node-specific kernel arguments: its disks and its `kernel_arguments`.
     pub arguments: String,
 }
 
 impl BareNode {
-    /// Its spec as text, always the same one.
-    ///
-    /// # Errors
-    /// None that can happen: it is plain data.
+    /// Serialises the spec as JSON. The output is deterministic.
     pub fn text(&self) -> Result<String, ClusterError> {
         serde_json::to_string(&self.spec)
             .map_err(|e| ClusterError::file("write", format!("the spec of {}", self.spec.name))(e.into()))
     }
 }
 
-/// A cluster of bare machines.
+/// A bare-metal cluster.
 pub struct BareCluster {
     layout: Layout,
     record: Record,
@@ -101,7 +90,7 @@ pub struct BareCluster {
     is_new: bool,
 }
 
-/// What specs are made of, besides the record.
+/// Inputs for generating node specs, in addition to the record.
 #[derive(Debug)]
 struct Kept {
     overlays: Vec<Digest>,
@@ -110,17 +99,17 @@ struct Kept {
 }
 
 impl BareCluster {
-    /// Prepares a cluster file's nodes: certificates and specs. The file must have passed
-    /// [`stead_model::metal::check::cluster`]. The cluster's files stay unchanged until [`Self::save`].
+    /// Generates certificates and specs for the nodes of a cluster file, which must have passed
+    /// [`stead_model::metal::check::cluster`]. Nothing is written until [`Self::save`].
     ///
     /// # Errors
-    /// Another cluster has the name, or the image does not fit.
+    /// Fails if another cluster has the same name or the image is unsuitable.
     pub async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Self, ClusterError> {
         let UpRequest { spec, base_dir } = request;
         let refused = |why: String| Err(ClusterError::Refused(why));
         if Record::load(&host.layout(&spec.name))?.is_some() {
             return refused(format!(
-                "cluster {} is one of machines on this host: give this one another name",
+                "a local cluster named {} already exists; choose another name for the bare-metal cluster",
                 spec.name
             ));
         }
@@ -131,7 +120,7 @@ impl BareCluster {
         let engine = spec.engine_kind().unwrap_or(manifest.engine);
         if !engine.is_none() && engine != manifest.engine {
             return refused(format!(
-                "cluster {} asks for {engine}, but image {} has {}",
+                "cluster {} requires engine {engine}, but image {} contains {}",
                 spec.name, spec.image, manifest.engine
             ));
         }
@@ -155,7 +144,7 @@ impl BareCluster {
         let same = overlays.values().next().cloned().unwrap_or_default();
         if let Some((node, _)) = overlays.iter().find(|(_, own)| **own != same) {
             return refused(format!(
-                "node {node} has overlays of its own: bare machines of a cluster boot the same image"
+                "node {node} has node-specific overlays, but all nodes of a bare-metal cluster must boot the same image"
             ));
         }
         let pki = Pki::load(&layout, &record)?;
@@ -166,22 +155,19 @@ impl BareCluster {
         Ok(cluster)
     }
 
-    /// Its name.
     pub fn name(&self) -> &ClusterName {
         &self.record.spec.name
     }
 
-    /// The image.
     pub fn image(&self) -> &ImageName {
         &self.record.spec.image
     }
 
-    /// Layers over the image's own.
+    /// Returns the overlay layers that are applied on top of the image.
     pub fn overlays(&self) -> &[Digest] {
         &self.inputs.overlays
     }
 
-    /// Its nodes.
     pub fn nodes(&self) -> &[BareNode] {
         &self.nodes
     }
@@ -211,15 +197,12 @@ impl BareCluster {
         Ok(())
     }
 
-    /// Whether the cluster had no files before: none of its machines has been set up.
+    /// Returns whether the cluster had no saved state, which means that none of its machines has been set up.
     pub fn is_new(&self) -> bool {
         self.is_new
     }
 
-    /// Writes the certificates, the specs and the record.
-    ///
-    /// # Errors
-    /// A file cannot be written.
+    /// Writes the certificates, the node specs and the record.
     pub fn save(&self) -> Result<(), ClusterError> {
         let _lock = self.layout.take_lock()?;
         self.record.save(&self.layout)?;
@@ -237,7 +220,7 @@ impl BareCluster {
         Ok(())
     }
 
-    /// Settings and host conditions that the operator may not expect.
+    /// Returns warnings about settings and host conditions that the operator may not expect.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         let addresses = self.nodes.iter().filter_map(|node| observe::agent_address(&node.spec));
@@ -248,23 +231,23 @@ impl BareCluster {
         // Only a local address can be bound.
         if let Some(address) = first.filter(|address| UdpSocket::bind((**address, 0)).is_err()) {
             warnings.push(format!(
-                "the nodes use {address} as their name server, and it is not an address of this host; `host` in the first network selects it"
+                "the nodes use {address} as their DNS server, but this host does not have that address; \
+                 set `host` in the first network to change it"
             ));
         }
         if self.nodes.iter().any(|node| node.spec.root != RootUpper::Tmpfs) {
             warnings.push(
-                "persistent_root applies only to nodes that boot from a disk or CD made with their spec"
+                "persistent_root only applies to nodes that boot from a disk or CD built with their node spec"
                     .to_owned(),
             );
         }
         warnings
     }
 
-    /// Has nodes join the engine's cluster as they come, until it is dropped. `changed` gets the nodes anew when what they boot with has
-    /// changed: once there is a cluster, none may form another.
+    /// Joins nodes to the engine's cluster as they boot. Runs until the future is dropped.
     ///
-    /// # Errors
-    /// A file cannot be written.
+    /// Calls `changed` whenever the node specs change. That happens once the cluster exists, because from then on no
+    /// node may initialise a second one.
     pub async fn keep_joining(
         mut self,
         events: &Events,
@@ -301,14 +284,14 @@ impl BareCluster {
                         }
                     }
                     Err(e) if is_not_booted(e) && !has_answered.contains(node) => {}
-                    Err(e) if is_not_booted(e) => report(node, format!("{node} no longer answers")),
+                    Err(e) if is_not_booted(e) => report(node, format!("{node} has stopped responding")),
                     Err(e) => report(node, crate::error::chain(e)),
                 }
                 states.push(answer.ok().and_then(Result::ok));
             }
             for (agent, state) in agents.iter().zip(&states) {
                 if state.is_some_and(is_online) && self.record.members.insert(agent.node().clone()) {
-                    events.node(agent.node(), "online", "is a member");
+                    events.node(agent.node(), "online", "joined the cluster");
                     self.make_specs()?;
                     self.save()?;
                     changed(&self.nodes)?;
@@ -327,7 +310,8 @@ impl BareCluster {
         }
     }
 
-    /// Has one node join through a member. A membership that its name has already is not touched: its disk may come back.
+    /// Joins `node` via `member`. An existing member with the same name is not replaced, because its disk may come
+    /// back.
     async fn join(&self, node: &Client, member: &Client) -> Result<(), ClusterError> {
         let spec = self.nodes.iter().find(|own| own.spec.name == *node.node()).map(|own| &own.spec);
         let engine = spec.and_then(|spec| spec.engine.as_ref());
@@ -343,12 +327,12 @@ impl BareCluster {
     }
 }
 
-/// The state of a node's engine, or a description of the node's failure.
+/// Returns the state of a node's engine, or a description of why the node failed.
 async fn engine_state(agent: &Client) -> Result<Result<EngineState, String>, ClientError> {
-    // The status comes first: a query of the engine replaces the record of a failed bootstrap with `Waiting`.
+    // Read the status first: querying the engine overwrites a failed bootstrap with `Waiting`.
     let status = agent.status().await?;
     if let Some(why) = status.rescue {
-        return Ok(Err(format!("is in rescue: {why}")));
+        return Ok(Err(format!("is in rescue mode: {why}")));
     }
     match status.engine.filter(|engine| engine.state == EngineState::Failed) {
         Some(failed) => Ok(Err(format!("cannot start its engine: {}", failed.detail.unwrap_or_default()))),
@@ -356,15 +340,13 @@ async fn engine_state(agent: &Client) -> Result<Result<EngineState, String>, Cli
     }
 }
 
-/// Whether an error is expected from a machine that is off or still booting.
+/// Returns whether the error is expected from a machine that is powered off or still booting.
 fn is_not_booted(error: &ClientError) -> bool {
     matches!(error, ClientError::Unreachable { source, .. } if source.kind() != io::ErrorKind::NetworkUnreachable)
 }
 
-/// An image as bare machines boot it, with these layers over its own. Making it may take seconds, which others need not wait for.
-///
-/// # Errors
-/// The store lacks it, or bare machines cannot boot it.
+/// Builds the bare-metal boot files for an image and its overlays. This can take seconds, so it runs on a blocking
+/// thread.
 pub async fn image(
     host: &Host,
     name: ImageName,

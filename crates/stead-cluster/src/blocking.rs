@@ -1,11 +1,8 @@
-//! Runs blocking work outside the async thread.
+//! Runs blocking work without stalling the async runtime.
 
 use crate::ClusterError;
 
-/// Runs `f` on its own thread; `task` names it in the error.
-///
-/// # Errors
-/// It panicked.
+/// Runs `f` on a blocking thread. If `f` panics, the error names it as `task`.
 pub(crate) async fn blocking<T: Send + 'static>(
     task: &'static str,
     f: impl FnOnce() -> T + Send + 'static,

@@ -1,5 +1,6 @@
-//! Separates routers, testers and other nodes without the engine from the members of its cluster. Each part is planned and checked alone:
-//! the members as before, the others like a cluster without an engine.
+//! Splits a cluster into engine members and non-member nodes, such as routers and testers.
+//!
+//! The two parts are planned and checked separately. Non-member nodes are treated like a cluster without an engine.
 
 use crate::{
     desired::Desired,
@@ -8,16 +9,17 @@ use crate::{
 use std::collections::BTreeMap;
 use stead_model::{EngineKind, NodeName, NodeSpec};
 
-/// The desired and the observed state of one part of a cluster.
+/// The desired and observed state of one part of a cluster.
 pub(crate) type Part = (Desired, Observed);
 
-/// The members' part and the others' part; `None` if all nodes are members, or there is no engine.
+/// Returns the members and the non-members, or `None` if the cluster has no engine or all nodes are members.
 pub(crate) fn apart(desired: &Desired, observed: &Observed) -> Option<(Part, Part)> {
     if desired.engine.is_none() {
         return None;
     }
     let stands_by = |spec: &NodeSpec| spec.engine.is_none();
-    // A node that is no longer wanted stays in the part that it was in. Without a spec it may have been a member.
+    // A node that was removed from the cluster file stays in its previous part. If its spec is missing, assume that it
+    // was a member.
     let stood_by = |node: &ObservedNode| node.spec.as_ref().is_some_and(stands_by);
     let is_other = |name: &NodeName, seen: Option<&ObservedNode>| {
         let wanted = desired.nodes.iter().find(|node| node.machine.name == *name);
@@ -75,7 +77,7 @@ mod tests {
         );
         let networks = plan.steps.iter().filter(|step| matches!(step.action, Action::Network { .. }));
         assert_eq!(networks.count(), 1, "{plan}");
-        // A plan that leaves the router out is refused.
+        // The checker rejects a plan that omits the router.
         let mut broken = plan.clone();
         broken.steps.retain(|step| step.action.node().is_none_or(|node| node.as_str() != "router1"));
         assert!(check(&broken, &desired, &Observed::default()).is_err());

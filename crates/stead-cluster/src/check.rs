@@ -1,21 +1,21 @@
-//! An independent check of a plan before it is executed. Pure.
+//! Verifies a plan before it is executed. Has no side effects.
 //!
-//! Owns the rules for every plan, in whatever order its steps run as far as their waits allow. Shares no code with the
-//! planner and ignores its reasons, so a plan made by hand or read from a file can be checked too.
+//! The rules must hold for every order of steps that the plan's dependencies allow. The checker shares no code with the
+//! planner and ignores the reasons given in the plan, so it can also verify a hand-written plan.
 //!
 //! The rules:
-//! - no step waits for itself, and no step names an unknown node;
-//! - every wanted node ends up running as desired, waited for, and a member of the engine's cluster;
-//! - a member that others go through is a member by then, and is not stopped meanwhile;
-//! - members are restarted one at a time, while all others are online, and the membership does not change meanwhile;
-//! - a new cluster is formed only when no member has kept its state;
-//! - where some members only work in the cluster (Kubernetes), no other goes through them, they do not join while its
-//!   database changes, members whose work others can take are drained before a restart and restored after it, and a
-//!   backup is saved before the first control plane is restarted;
-//! - machines with data are stopped cleanly, and only unwanted nodes are deleted, after they were evacuated and
-//!   stopped;
-//! - state that is still in memory is saved before its member is stopped;
-//! - the plan lists exactly the instances, volumes and disks that it deletes.
+//! - No step depends on itself or names an unknown node.
+//! - Every desired node ends up running with its desired configuration, awaited, and a member of the engine's cluster.
+//! - A node that handles a request for another node is a member at that time, and is not stopped during the request.
+//! - Members restart one at a time, while all others are online and the membership does not change.
+//! - A new cluster is initialised only if no member has kept its state.
+//! - On Kubernetes, workers handle no requests for other nodes and do not join while etcd's membership changes. A
+//!   member whose pods can move is drained before a restart and uncordoned afterwards. A backup is saved before the
+//!   first control plane restarts.
+//! - Machines with data are shut down cleanly. Only nodes that are no longer desired are deleted, after being evacuated
+//!   and stopped.
+//! - In-memory state is saved before its member is stopped.
+//! - The plan lists exactly the instances, volumes and disks that it deletes.
 
 mod deletions;
 mod flaw;
@@ -40,10 +40,7 @@ use stead_model::{
     node::EngineRole,
 };
 
-/// Checks a plan.
-///
-/// # Errors
-/// The first [`Flaw`] found.
+/// Verifies a plan and returns the first [`Flaw`] found.
 pub fn check(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
     check_steps(plan, desired, observed)?;
     deletions::check(plan, observed)
@@ -54,7 +51,7 @@ fn check_steps(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<()
         return check_part(plan, desired, observed);
     };
     Order::new(&plan.steps)?;
-    // Steps of unknown nodes stay with the members', where they are refused.
+    // Steps that name unknown nodes are checked with the members' part, which rejects them.
     let is_other = |step: &Step| {
         step.action.node().is_some_and(|node| {
             others.nodes.iter().any(|d| d.machine.name == *node) || others_seen.nodes.contains_key(node)
@@ -95,7 +92,7 @@ struct Check<'a> {
     desired: &'a Desired,
     observed: &'a Observed,
     order: Order,
-    /// Whether a new engine cluster is formed.
+    /// Whether the plan initialises a new engine cluster.
     anew: bool,
 }
 
@@ -110,7 +107,7 @@ impl<'a> Check<'a> {
     fn starts(&self, node: &NodeName) -> impl Iterator<Item = &'a Step> {
         self.steps(node).filter(|s| matches!(s.action, Action::Start { .. }))
     }
-    /// Steps after which the node is a member and online.
+    /// Returns the steps after which the node is an online member.
     fn arrivals(&self, node: &NodeName) -> impl Iterator<Item = &'a Step> {
         self.steps(node).filter(|s| {
             matches!(s.action, Action::Initialise { .. } | Action::AwaitMember { .. } | Action::Join { .. })
@@ -128,7 +125,7 @@ impl<'a> Check<'a> {
     fn state(&self, node: &NodeName) -> Option<EngineState> {
         self.seen(node)?.engine()
     }
-    /// Whether a node runs and its engine has kept its state.
+    /// Returns whether the node is running and its engine has kept its state.
     fn is_there(&self, node: &NodeName) -> bool {
         self.is_up(node) && self.state(node) != Some(EngineState::Waiting)
     }
@@ -138,12 +135,12 @@ impl<'a> Check<'a> {
     fn recorded(&self, node: &NodeName) -> bool {
         self.observed.members.contains(node)
     }
-    /// Whether the engine's state on a node survives a restart.
+    /// Returns whether the engine's state on the node survives a restart.
     fn keeps_state(&self, want: &DesiredNode) -> bool {
         let on_disk = self.seen(&want.machine.name).is_none_or(ObservedNode::has_data_disk);
         (want.data_disk.is_some() && on_disk) || self.must_save(want)
     }
-    /// Whether a member of Incus or LXD runs with its state in memory, and gets a data disk at its next start.
+    /// Returns whether an Incus or LXD member holds its state in memory and will get a data disk at its next start.
     fn must_save(&self, want: &DesiredNode) -> bool {
         let node = &want.machine.name;
         stead_incus::Dialect::of(self.desired.engine).is_some()
@@ -152,18 +149,18 @@ impl<'a> Check<'a> {
             && self.is_there(node)
             && self.seen(node).is_some_and(|seen| !seen.has_data_disk())
     }
-    /// Whether a node has no part in the cluster's database: by its wanted spec, or else by the one it runs with.
+    /// Returns whether the node is a Kubernetes worker, according to its desired spec or else its current one.
     fn only_works(&self, node: &NodeName) -> bool {
         let wanted = self.wanted(node).map(|d| &d.spec);
         let spec = wanted.or_else(|| self.seen(node)?.spec.as_ref());
         let engine = spec.and_then(|s| s.engine.as_ref());
         engine.and_then(|e| e.kubernetes.as_ref()).is_some_and(|part| !part.control_plane)
     }
-    /// The names of the wanted nodes that have the state of the engine's cluster.
+    /// Returns the desired nodes that store the cluster's database.
     fn keepers(&self) -> impl Iterator<Item = &'a NodeName> {
         self.desired.nodes.iter().map(|d| &d.machine.name).filter(|n| !self.only_works(n))
     }
-    /// The step by which a member's absence begins: its stop, or the drain before it.
+    /// Returns the step that takes a member out of service: the drain before `stop`, or else `stop` itself.
     fn begin_of(&self, stop: &'a Step) -> &'a Step {
         let mut drains = self.plan.steps.iter().filter(|s| {
             matches!(s.action, Action::Drain { .. })
@@ -175,7 +172,7 @@ impl<'a> Check<'a> {
     fn before(&self, first: &Step, then: &Step) -> bool {
         self.order.before(first.id, then.id)
     }
-    /// The last start of a machine before a step, if any.
+    /// Returns the last start of the machine before `step`.
     fn started_before(&self, node: &NodeName, step: &Step) -> Option<&'a Step> {
         self.starts(node).filter(|s| self.before(s, step)).last()
     }
@@ -233,7 +230,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Stops and starts of a machine alternate, each has an effect, and they leave it running.
+    /// Checks that a machine's stops and starts alternate and leave it running with its desired configuration.
     fn machine(&self, want: &DesiredNode) -> Result<(), Flaw> {
         let node = &want.machine.name;
         let seen = self.seen(node);
@@ -289,7 +286,8 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// A new cluster is formed by one node that boots for it, and only when no member has kept its state.
+    /// Checks that a new cluster is initialised by a single node booted in that role, and only if no member has kept
+    /// its state.
     fn formation(&self) -> Result<(), Flaw> {
         let initialise: Vec<&Step> =
             self.plan.steps.iter().filter(|s| matches!(s.action, Action::Initialise { .. })).collect();
@@ -337,7 +335,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// A wanted node ends up as a member, in a way that fits the state it has kept.
+    /// Checks that a desired node ends up as a member, using steps that suit the state it has kept.
     fn membership(&self, want: &DesiredNode) -> Result<(), Flaw> {
         let node = &want.machine.name;
         let waits = self.state(node) == Some(EngineState::Waiting);
@@ -354,7 +352,7 @@ impl<'a> Check<'a> {
                         return Err(Flaw::NoMember { step: step.id, node: node.clone() });
                     }
                 }
-                // The old membership is removed by force.
+                // A rejoin forcibly removes the old membership.
                 Action::Join { anew: true, .. } if !waits && (!restarted || self.keeps_state(want)) => {
                     return Err(Flaw::HasState { step: step.id, node: node.clone() });
                 }
@@ -386,7 +384,7 @@ impl<'a> Check<'a> {
         self.readmission(want)
     }
 
-    /// An interrupted removal has ended and is undone before other steps rely on its member.
+    /// Checks that an interrupted removal is rolled back before other steps depend on the member.
     fn readmission(&self, want: &DesiredNode) -> Result<(), Flaw> {
         let node = &want.machine.name;
         let readmit = self.steps(node).find(|s| matches!(s.action, Action::Readmit { .. }));
@@ -408,7 +406,7 @@ impl<'a> Check<'a> {
         if self.anew || (lost && !at_work) {
             return Ok(());
         }
-        // A later wait shows whether it is a member after that.
+        // A later wait step verifies that the node is a member again.
         let shown = |r: &Step, stop: &Step| {
             !self.before(r, stop) || self.arrivals(node).any(|a| self.before(r, a) && self.before(a, stop))
         };
@@ -418,7 +416,7 @@ impl<'a> Check<'a> {
         first.map(drop).ok_or_else(|| Flaw::NotReadmitted { node: node.clone() })
     }
 
-    /// Whether a node is a member when a step runs: it has become one, and is not stopped before or meanwhile.
+    /// Returns whether the node is guaranteed to be a member while `step` runs.
     fn is_member_at(&self, node: &NodeName, step: &Step) -> bool {
         let settled = |s: &Step| s.id == step.id || self.before(s, step) || self.before(step, s);
         if !self.stops(node).chain(self.starts(node)).all(settled) {
@@ -439,7 +437,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// The node that a step goes through is a member then.
+    /// Checks that every node that handles a request for another node is a member at that time.
     fn ways(&self) -> Result<(), Flaw> {
         for step in &self.plan.steps {
             let (Some(node), Some(through)) = (step.action.node(), step.action.through()) else { continue };
@@ -448,7 +446,7 @@ impl<'a> Check<'a> {
             }
             if node == through {
                 match step.action {
-                    // A control plane without others.
+                    // The cluster has only one control plane.
                     Action::Readmit { .. } | Action::Drain { .. } if self.keepers().all(|n| n == node) => {
                         continue;
                     }
@@ -456,7 +454,7 @@ impl<'a> Check<'a> {
                     _ => return Err(Flaw::ThroughItself { step: step.id, node: node.clone() }),
                 }
             }
-            // The node that drove a removal is asked about it, even if it is about to be removed itself.
+            // The node that started a removal is queried about it, even if that node is about to be removed too.
             let drove = matches!(step.action, Action::Readmit { .. })
                 && self.observed.leaving.get(node) == Some(through)
                 && self.recorded(through)
@@ -472,8 +470,8 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// While there is a quorum, a member is stopped only when all others are online, and the membership does not change
-    /// until it is back.
+    /// Checks that, while the cluster has quorum, a member stops only when all others are online, and that the
+    /// membership does not change until it is back.
     fn quorum(&self) -> Result<(), Flaw> {
         let names = || self.desired.nodes.iter().map(|d| &d.machine.name);
         if !self.has_quorum() {
@@ -492,7 +490,7 @@ impl<'a> Check<'a> {
         for node in names().filter(member) {
             for stop in self.stops(node).map(|stop| self.begin_of(stop)) {
                 for other in names().filter(|n| *n != node) {
-                    // Another unhealthy member waits for its own turn.
+                    // An unhealthy member that restarts later does not block this restart.
                     let later = !self.seen_online(other) && self.stops(other).any(|s| self.before(stop, s));
                     if !later && !self.is_member_at(other, stop) {
                         return Err(Flaw::QuorumAtRisk {
@@ -502,7 +500,7 @@ impl<'a> Check<'a> {
                         });
                     }
                 }
-                // A voter that is permanently gone counts until it is removed.
+                // A permanently lost voter still counts towards quorum until it is removed.
                 let gone = |n: &&NodeName| {
                     self.wanted(n).is_none() && self.recorded(n) && !self.is_there(n) && {
                         let mut steps = self.steps(n);
@@ -526,13 +524,13 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Whether there is a quorum to keep.
+    /// Returns whether the cluster has a quorum that the plan must preserve.
     fn has_quorum(&self) -> bool {
         !self.anew && self.keepers().any(|n| self.recorded(n) && self.seen_online(n))
     }
 
-    /// The work of a member that is restarted is moved to others before, where others take it, and the member takes work
-    /// again afterwards. Workers do not join while the cluster's database changes.
+    /// Checks that a member is drained before a restart if other nodes can take its pods, and is uncordoned afterwards.
+    /// Also checks that workers do not join while the database membership changes.
     fn drains(&self) -> Result<(), Flaw> {
         let joins = |s: &&Step| matches!(s.action, Action::Join { .. });
         for worker in self.plan.steps.iter().filter(joins) {
@@ -592,7 +590,7 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// At the end all members are checked at once.
+    /// Checks that the last step waits for all members together.
     fn steady(&self) -> Result<(), Flaw> {
         let wanted: BTreeSet<&NodeName> = self.desired.nodes.iter().map(|d| &d.machine.name).collect();
         let all = |s: &&Step| matches!(&s.action, Action::AwaitSteady { nodes } if nodes.iter().collect::<BTreeSet<_>>() == wanted);
@@ -601,7 +599,7 @@ impl<'a> Check<'a> {
         if after_all { Ok(()) } else { Err(Flaw::NotSteady) }
     }
 
-    /// Unwanted nodes are deleted: last, stopped, and removed from the engine's cluster.
+    /// Checks that surplus nodes are deleted last, after they have been removed from the engine's cluster and stopped.
     fn surplus(&self) -> Result<(), Flaw> {
         for node in self.observed.nodes.keys().filter(|n| self.wanted(n).is_none()) {
             let delete = self.steps(node).find(|s| matches!(s.action, Action::Delete { .. }));
@@ -639,14 +637,14 @@ impl<'a> Check<'a> {
     }
 }
 
-/// Whether a machine runs with the desired configuration. What takes effect at its next boot does not count, such as the
-/// engine's role and the node's certificate.
+/// Returns whether a machine runs with its desired configuration. Ignores settings that only matter at the next boot,
+/// such as the engine role and the node's certificate.
 fn is_as_wanted(want: &DesiredNode, seen: &ObservedNode) -> bool {
     let (Some(machine), Some(spec)) = (&seen.machine, &seen.spec) else { return false };
     let mut spec = spec.clone();
     if let (Some(is), Some(should)) = (&mut spec.engine, &want.spec.engine) {
         is.role = should.role;
-        // Told to Kubernetes once.
+        // These are applied through the Kubernetes API and need no restart.
         if let (Some(is), Some(should)) = (&mut is.kubernetes, &should.kubernetes) {
             is.labels.clone_from(&should.labels);
             is.taints.clone_from(&should.taints);

@@ -1,8 +1,8 @@
-//! Claims of cluster names on this machine. Network namespaces and cgroups are named after the cluster, not after its
-//! state directory: two state directories with clusters of the same name would destroy each other's machines.
+//! Reserves cluster names host-wide.
 //!
-//! Owns `/run/stead/clusters/NAME`, which contains the directory of the cluster with that name. A claim ends with
-//! `down` and with a reboot, like everything it protects. A claim of a cluster that no longer exists is ignored.
+//! Network namespaces and cgroups are named after the cluster, so two clusters with the same name in different state
+//! directories would destroy each other's machines. To prevent that, `/run/stead/clusters/NAME` stores the directory of
+//! the cluster that owns the name. `down` or a reboot releases the claim. Stale claims are ignored.
 
 use crate::{ClusterError, Layout, files};
 use std::{
@@ -14,21 +14,15 @@ use std::{
 use stead_machine::supervise;
 use stead_os::resolved;
 
-/// Beside `/run/netns`, which it guards.
+/// Lives in `/run`, so that it has the same lifetime as `/run/netns`.
 const CLAIMS: &str = "/run/stead/clusters";
 
-/// Refuses a name that a cluster in another state directory has claimed.
-///
-/// # Errors
-/// [`ClusterError::NameTaken`].
+/// Fails with [`ClusterError::NameTaken`] if a cluster in another state directory has claimed the name.
 pub(crate) fn check(layout: &Layout) -> Result<(), ClusterError> {
     check_in(Path::new(CLAIMS), layout, elsewhere(layout))
 }
 
-/// Claims the name for this cluster.
-///
-/// # Errors
-/// [`ClusterError::NameTaken`], or the claim cannot be written.
+/// Claims the name for this cluster, or fails with [`ClusterError::NameTaken`].
 pub(crate) fn take(layout: &Layout) -> Result<(), ClusterError> {
     take_in(Path::new(CLAIMS), layout, elsewhere(layout))
 }
@@ -38,18 +32,19 @@ pub(crate) fn release(layout: &Layout) {
     release_in(Path::new(CLAIMS), layout);
 }
 
-/// Whether this cluster has the name: until `down` has removed everything of it, also when somebody deletes its directory.
+/// Returns whether this cluster holds the name. The claim lasts until `down` finishes, even if the cluster's directory
+/// is deleted.
 pub(crate) fn is_held(layout: &Layout) -> bool {
     is_held_in(Path::new(CLAIMS), layout)
 }
 
-/// The cluster directory that the claim names.
+/// Returns the cluster directory stored in the claim.
 fn holder(claims: &Path, layout: &Layout) -> Option<PathBuf> {
     let said = fs::read(claims.join(layout.cluster().as_str())).ok()?;
     Some(Path::new(OsStr::from_bytes(&said)).to_owned())
 }
 
-/// The directory of a cluster of this name that runs from another state directory: who deletes its claim does not end it.
+/// Finds a running cluster with this name in another state directory, even if its claim file was deleted.
 fn elsewhere(layout: &Layout) -> Option<PathBuf> {
     if is_held(layout) {
         return None;
@@ -60,7 +55,7 @@ fn elsewhere(layout: &Layout) -> Option<PathBuf> {
 
 fn check_in(claims: &Path, layout: &Layout, elsewhere: Option<PathBuf>) -> Result<(), ClusterError> {
     match elsewhere.or_else(|| holder(claims, layout)) {
-        // A cluster whose directory was deleted may still run.
+        // A cluster whose directory was deleted may still be running.
         Some(dir)
             if resolved(&dir) != resolved(&layout.dir())
                 && (dir.is_dir() || !supervise::orphans(&dir).is_empty()) =>
@@ -77,7 +72,7 @@ fn check_in(claims: &Path, layout: &Layout, elsewhere: Option<PathBuf>) -> Resul
 
 fn take_in(claims: &Path, layout: &Layout, elsewhere: Option<PathBuf>) -> Result<(), ClusterError> {
     files::private_dir(claims)?;
-    // Simultaneous claims take turns.
+    // Serialise concurrent claims.
     let _turn = files::wait_lock(&claims.join(".lock"))?;
     check_in(claims, layout, elsewhere)?;
     // The directory must exist to have a canonical path.
@@ -91,7 +86,8 @@ fn is_held_in(claims: &Path, layout: &Layout) -> bool {
 }
 
 fn release_in(claims: &Path, layout: &Layout) {
-    // The claim of a directory that was moved. One that was deleted while its cluster runs keeps it, so that `down` finds that.
+    // Also release the claim of a directory that was moved. If the directory was deleted while the cluster is running,
+    // keep the claim so that `down` can find the cluster.
     let moved = |dir: PathBuf| !dir.exists() && supervise::orphans(&dir).is_empty();
     if is_held_in(claims, layout) || holder(claims, layout).is_some_and(moved) {
         let _: io::Result<()> = fs::remove_file(claims.join(layout.cluster().as_str()));
@@ -118,12 +114,12 @@ mod tests {
         assert!(error.is_bad_input());
         let text = format!("{error}; {}", error.hint().unwrap());
         assert!(text.contains(&tmp.path().join("one").display().to_string()), "{text}");
-        // Its own claim is no obstacle, through any path.
+        // A cluster can retake its own claim, even through a symlink.
         std::os::unix::fs::symlink(tmp.path().join("one"), tmp.path().join("link")).unwrap();
         take_in(&claims, &layout(&tmp.path().join("link")), None).unwrap();
-        // Without a claim, what runs tells.
+        // Without a claim file, the running cluster still blocks the name.
         assert!(check_in(&tmp.path().join("none"), &two, Some(one.dir())).is_err());
-        // Another's claim is not released.
+        // A cluster cannot release another cluster's claim.
         release_in(&claims, &two);
         assert!(check_in(&claims, &two, None).is_err());
         release_in(&claims, &one);

@@ -1,5 +1,7 @@
-//! Access for the engine's stock client. The agent makes the engine trust the operator's certificate and returns the
-//! environment and files that the client needs; this module writes them, for any engine.
+//! Configures the engine's standard client (`incus`, `lxc` or `kubectl`) for a cluster.
+//!
+//! The agent makes the engine trust the operator's certificate and returns the environment and files that the client
+//! needs. This module validates and writes them.
 
 use crate::{ClusterError, Host, Record, files, identities, kubeconfig, quorum::probe, remote};
 use serde::Serialize;
@@ -23,27 +25,27 @@ use stead_model::{
     text,
 };
 
-/// How long the agent of one of several nodes may take to answer.
+/// How long to wait for one node's agent before trying the next.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
 
-/// The stock client's configuration.
+/// Configuration for the engine's standard client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ClientEnv {
-    /// The client's environment variables, whose paths are all below [`Self::dir`].
+    /// Environment variables for the client. All paths are under [`Self::dir`].
     pub environment: BTreeMap<String, String>,
-    /// The directory with its files.
+    /// Directory that contains the client's files.
     pub dir: PathBuf,
     /// URL of the engine on this host, as `https://127.0.0.1:PORT`.
     pub url: String,
 }
 
-/// Access to a cluster's engine, which trusts the operator.
+/// A connection to an engine that trusts the operator's certificate.
 struct Way {
     access: Access,
     operator: stead_agent::Identity,
     /// Address on this host at which the engine's API is published.
     address: SocketAddr,
-    /// The node of that engine.
+    /// The node that runs this engine.
     node: NodeName,
     agent: stead_agent::Client,
 }
@@ -56,7 +58,7 @@ async fn way(host: &Host, cluster: &ClusterName, record: &Record) -> Result<Way,
         )));
     }
     let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
-    // The certificates of control planes are for addresses that are known beforehand.
+    // A control plane's certificate only covers addresses that are known in advance.
     let port = record.engine.facts().filter(|facts| !facts.control_planes).map(|facts| facts.port);
     let address = network
         .as_ref()
@@ -72,7 +74,7 @@ async fn way(host: &Host, cluster: &ClusterName, record: &Record) -> Result<Way,
         client: format!("stead-operator-{cluster}"),
         certificate_pem: operator.certificate_pem.clone(),
     };
-    // The first request that needs the engine's database.
+    // This is the first request that needs the engine's database.
     let access = request_access(&agent, &request, &operator);
     let access = quorum::by_majority(async || probe(record, &netns, &agent).await, access)
         .await
@@ -80,8 +82,8 @@ async fn way(host: &Host, cluster: &ClusterName, record: &Record) -> Result<Way,
     Ok(Way { access, operator, address, node, agent })
 }
 
-/// Makes the engine trust the operator. An agent of protocol 1 has no route for that, so the operator then adds its own
-/// certificate with a trust token.
+/// Makes the engine trust the operator. Agents that speak protocol 1 have no route for this, so the operator falls back
+/// to adding its certificate with a trust token.
 async fn request_access(
     agent: &stead_agent::Client,
     request: &AccessRequest,
@@ -101,7 +103,7 @@ async fn request_access(
     Ok(Access::with_remote(client.dialect().facts(), request, &certificate))
 }
 
-/// A client of the Incus or LXD that is published at `address`, and the engine's certificate as the agent reports it.
+/// Returns a client for the Incus or LXD at `address`, and the server certificate that the agent reports.
 async fn connect(
     cluster: &ClusterName,
     agent: &stead_agent::Client,
@@ -117,7 +119,7 @@ async fn connect(
     })?;
     let certificate = status.certificate.ok_or_else(|| {
         ClusterError::NotUp(
-            format!("the engine on {} does not answer yet ({:?})", agent.node(), status.state).to_lowercase(),
+            format!("the engine on {} is not ready yet ({:?})", agent.node(), status.state).to_lowercase(),
         )
     })?;
     let der =
@@ -141,8 +143,8 @@ fn engine_error(
     move |e| ClusterError::Engine { action, cluster: cluster.clone(), source: Box::new(e) }
 }
 
-/// Where the engine answers on this host: where the cluster file publishes this port of any member, else the first
-/// published port, which is always the engine's.
+/// Returns the engine's address on this host. Prefers an `any` port mapping for `port` from the cluster file; otherwise
+/// uses the first published port, which is always the engine's.
 fn address(network: &HostNetworkSpec, listening: &[SocketAddr], port: Option<u16>) -> Option<SocketAddr> {
     let mut published = network.publish.iter().map(|one| &one.publish).zip(listening);
     let chosen = published.find(|(publish, _)| publish.is_any() && Some(publish.port) == port);
@@ -155,11 +157,11 @@ fn address(network: &HostNetworkSpec, listening: &[SocketAddr], port: Option<u16
     Some(address)
 }
 
-/// The answer to requests to a cluster's engine, which may lose its majority at any time. The members are asked from
-/// inside the cluster's own network: from this host's they are out of reach.
+/// Awaits a request to the cluster's engine while watching for loss of quorum. Members are probed from inside the
+/// cluster's network namespace, because the host cannot reach them.
 ///
 /// # Errors
-/// The cluster is not up, or has no majority; any other error is in the answer.
+/// The outer error means that the cluster is not up or has no quorum. The inner result is the request's.
 pub async fn by_majority<T, E>(
     host: &Host,
     cluster: &ClusterName,
@@ -175,11 +177,11 @@ pub async fn by_majority<T, E>(
         .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })
 }
 
-/// The members of a cluster's engine, each with how it answers from inside the cluster's own network. Needs no
-/// majority, and of the nodes' agents any one.
+/// Probes every member of the cluster's engine from inside the cluster's network namespace. Works without quorum, as
+/// long as one agent responds.
 ///
 /// # Errors
-/// No such cluster, or none of its agents has seen the engine.
+/// Fails if the cluster does not exist or no agent knows the engine's members.
 pub async fn greet(
     host: &Host,
     cluster: &ClusterName,
@@ -198,8 +200,7 @@ pub async fn greet(
     Err(ClusterError::NotUp(format!("cluster {cluster} is not up")))
 }
 
-/// A node whose engine's API is published, see `desired`: the first one whose engine is at work, else the first whose
-/// agent answers.
+/// Picks a node whose engine API is published: the first with a running engine, or else the first whose agent responds.
 pub(crate) async fn publisher(
     host: &Host,
     cluster: &ClusterName,
@@ -235,18 +236,19 @@ fn is_at_work(engine: EngineState) -> bool {
     matches!(engine, EngineState::Online | EngineState::Evacuated)
 }
 
-/// A kubeconfig for a Kubernetes cluster, with everything in it. Makes the cluster trust the operator's certificate.
+/// Returns a self-contained kubeconfig for a Kubernetes cluster, and makes the cluster trust the operator's
+/// certificate.
 ///
 /// # Errors
-/// The cluster has another engine or none, or as [`client_env`].
+/// Fails if the cluster does not run Kubernetes, or for the same reasons as [`client_env`].
 pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, ClusterError> {
     let engine = Record::require(&host.layout(cluster))?.engine;
     let refused = |why: String| ClusterError::Refused(format!("cluster {cluster}: {why}"));
     let facts = engine.facts().filter(|f| f.control_planes);
-    let facts = facts.ok_or_else(|| refused(format!("its engine is {engine}, which has no kubeconfig")))?;
+    let facts = facts.ok_or_else(|| refused(format!("its engine is {engine}, and only Kubernetes has a kubeconfig")))?;
     let env = client_env(host, cluster).await?;
     let path = env.environment.get(facts.client_variable).map(PathBuf::from);
-    let path = path.ok_or_else(|| refused("the node sent no kubeconfig".to_owned()))?;
+    let path = path.ok_or_else(|| refused("the node did not send a kubeconfig".to_owned()))?;
     let text = std::fs::read_to_string(&path).map_err(ClusterError::file("read", &path))?;
     let config = text::from_yaml(&path.display().to_string(), &text).map_err(|e| refused(e.to_string()))?;
     let beside = path.parent().unwrap_or(&env.dir);
@@ -254,20 +256,21 @@ pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, Clu
         .map_err(|why| refused(format!("the engine's kubeconfig {why}")))
 }
 
-/// A client of a cluster's Incus or LXD. Makes the engine trust the operator's certificate.
+/// Returns a client for the cluster's Incus or LXD, and makes the engine trust the operator's certificate.
 ///
 /// # Errors
-/// The cluster has no engine with that API, is not up, or its engine does not answer.
+/// Fails if the cluster runs neither engine, is not up, or does not respond.
 pub async fn engine_client(host: &Host, cluster: &ClusterName) -> Result<Client, ClusterError> {
     let record = Record::require(&host.layout(cluster))?;
     let Way { operator, address, agent, .. } = way(host, cluster, &record).await?;
     Ok(connect(cluster, &agent, address, &operator).await?.0)
 }
 
-/// Makes the engine trust the operator's certificate and writes the stock client's files.
+/// Makes the engine trust the operator's certificate and writes the standard client's configuration files.
 ///
 /// # Errors
-/// The cluster has no engine, is not up, its engine does not answer, or the node asks for more than a client's files.
+/// Fails if the cluster has no engine, is not up or does not respond, or if the node sends files or variables that are
+/// not allowed.
 pub async fn client_env(host: &Host, cluster: &ClusterName) -> Result<ClientEnv, ClusterError> {
     let layout = host.layout(cluster);
     let Way { access, operator, address, node, .. } = way(host, cluster, &Record::require(&layout)?).await?;
@@ -282,8 +285,8 @@ pub async fn client_env(host: &Host, cluster: &ClusterName) -> Result<ClientEnv,
     Ok(ClientEnv { environment: access.environment, dir, url: format!("https://{address}") })
 }
 
-/// Checks the files and variables that a node sends: no file outside the client's directory, and no variable except
-/// those that point engines' clients to their configuration.
+/// Validates the files and variables that a node sent. Files must stay inside the client directory, and only the
+/// clients' configuration variables may be set.
 fn check(access: &Access, dir: &Path) -> Result<(), String> {
     for file in &access.files {
         let plain = Path::new(&file.name).components().all(|c| matches!(c, Component::Normal(_)));
@@ -297,13 +300,13 @@ fn check(access: &Access, dir: &Path) -> Result<(), String> {
         }
         let inside = Path::new(value).strip_prefix(dir);
         if !inside.is_ok_and(|i| i.components().all(|c| matches!(c, Component::Normal(_)))) {
-            return Err(format!("sets {name} to {value:?}, outside {}", dir.display()));
+            return Err(format!("sets {name} to {value:?}, which is outside {}", dir.display()));
         }
     }
     Ok(())
 }
 
-/// Writes a file for its owner only, whatever its mode says.
+/// Writes a file without group or other permissions, regardless of the requested mode.
 fn write(dir: &Path, file: &AccessFile) -> Result<(), ClusterError> {
     let path = dir.join(&file.name);
     files::private_dir(path.parent().unwrap_or(dir))?;

@@ -1,8 +1,9 @@
-//! Clusters and images that another release of Stead made: older ones keep working, and newer ones are refused.
+//! Compatibility with clusters and images from other Stead releases: older ones keep working, and newer ones are
+//! rejected.
 //!
 //! `desired` describes nodes for the current release. This module adapts the result to each node's image and running
-//! machine, so that a new `stead` binary alone restarts nothing. It does not own the agent protocol (`stead-agent`) or file
-//! versions (`stead_model::format`).
+//! machine, so that upgrading the `stead` binary restarts nothing. Protocol versions are handled in `stead-agent`, and
+//! file versions in `stead_model::format`.
 
 use crate::{
     ClusterError, Events, Host, Layout,
@@ -16,7 +17,7 @@ use stead_image::Store;
 use stead_machine::{MachineSpec, network, supervise};
 use stead_model::{ClusterSpec, ImageName, Manifest, NodeSpec, cluster::Backend, node::NodeRevision};
 
-/// An image cannot be used with this release, or for this purpose.
+/// An image is too old for a feature, or too new for this release.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ImageMismatch {
     #[error(
@@ -33,7 +34,7 @@ impl From<ImageMismatch> for ClusterError {
     }
 }
 
-/// The `stead-node` in an image.
+/// The revision of the `stead-node` binary in an image.
 #[derive(Debug, Clone)]
 pub(crate) struct ImageNode {
     image: ImageName,
@@ -41,10 +42,7 @@ pub(crate) struct ImageNode {
 }
 
 impl ImageNode {
-    /// Reads the image's `stead-node`.
-    ///
-    /// # Errors
-    /// It cannot be read, or it is from a newer release.
+    /// Reads the revision of the image's `stead-node`. Fails if the image is from a newer release.
     pub(crate) fn read(store: &Store, manifest: &Manifest) -> Result<Self, ClusterError> {
         let path = manifest.boot.as_ref().map(|boot| store.blob(&boot.stead_node.digest));
         let binary = match path.map(|path| (fs::read(&path), path)) {
@@ -52,7 +50,7 @@ impl ImageNode {
             Some((Err(e), path)) if e.kind() != io::ErrorKind::NotFound => {
                 return Err(ClusterError::file("read", path)(e));
             }
-            // Starting a machine reports an incomplete image.
+            // An incomplete image is reported later, when a machine starts.
             _ => Vec::new(),
         };
         let revision = NodeRevision::of_binary(&binary);
@@ -63,7 +61,7 @@ impl ImageNode {
         Ok(Self { image, revision })
     }
 
-    /// Checks that the image has a feature that came with the revision `since`.
+    /// Checks that the image supports `feature`, which was added in revision `since`.
     pub(crate) fn require(&self, since: NodeRevision, feature: &'static str) -> Result<(), ImageMismatch> {
         if self.revision < since {
             return Err(ImageMismatch::Older { image: self.image.clone(), feature });
@@ -71,7 +69,7 @@ impl ImageNode {
         Ok(())
     }
 
-    /// Checks that the image can boot with this spec, on this backend, and from a boot snapshot if `forks`.
+    /// Checks that the image can boot with this spec on this backend, and from a boot snapshot if `forks` is set.
     pub(crate) fn check(&self, spec: &NodeSpec, backend: Backend, forks: bool) -> Result<(), ImageMismatch> {
         if let Some(feature) = self.revision.missing_feature(spec) {
             return Err(ImageMismatch::Older { image: self.image.clone(), feature });
@@ -83,10 +81,11 @@ impl ImageNode {
     }
 }
 
-/// Adapts the desired nodes to their images and to the machines that already run. `manifests` are the cluster's images.
+/// Adapts the desired nodes to their images and to machines that are already running. `manifests` are the cluster's
+/// images.
 ///
 /// # Errors
-/// An image is from a newer release, or lacks a feature that a node uses.
+/// Fails if an image is from a newer release, or does not support a feature that a node uses.
 pub(crate) fn adapt<'a>(
     desired: &mut Desired,
     cluster: &ClusterSpec,
@@ -113,18 +112,18 @@ pub(crate) fn adapt<'a>(
     Ok(())
 }
 
-/// Keeps the values that the first release derived differently from the same cluster file, where a running node has them.
+/// Preserves a running node's settings where the first release derived different values from the same cluster file.
 fn keep_first_defaults(
     node: &mut DesiredNode,
     cluster: &ClusterSpec,
     machine: &MachineSpec,
     spec: &NodeSpec,
 ) {
-    // Its supervisors chose the accelerator themselves.
+    // In the first release, the supervisor chose the accelerator.
     if machine.accelerator.is_none() && machine.backend == node.machine.backend {
         node.machine.accelerator = None;
     }
-    // Its nodes had no name server on networks without DHCP.
+    // In the first release, nodes had no DNS server on networks without DHCP.
     let serving = cluster.networks.iter().filter(|network| network.dhcp);
     let servers: Vec<_> =
         serving.flat_map(|network| network.host_addresses()).map(|net| net.addr()).collect();
@@ -135,31 +134,28 @@ fn keep_first_defaults(
     }
 }
 
-/// Replaces a running network supervisor of an older release. Nodes stay connected.
-///
-/// # Errors
-/// The old supervisor does not end, or the new one does not start.
+/// Replaces a running network supervisor from an older release. Nodes stay connected.
 pub(crate) async fn replace_network_supervisor(
     host: &Host,
     layout: &Layout,
     events: &Events,
 ) -> Result<(), ClusterError> {
-    // A network with a damaged spec, or with another spec than the desired one, is made again by the plan.
+    // If the network's spec is damaged or differs from the desired one, the plan recreates the network.
     let spec = files::read_json(&layout.network().join("network.json")).unwrap_or_default();
     let Some(spec) = spec.filter(|spec| network::observe(spec).is_some_and(|state| state.is_outdated()))
     else {
         return Ok(());
     };
-    events.step("network (replacing the supervisor of an older Stead)");
+    events.step("network (replacing the supervisor from an older Stead release)");
     let exe = host.exe.clone();
     if let Err(e) = blocking("replace the network supervisor", move || network::up(&exe, &spec)).await? {
-        // The plan starts the network again, and the new cluster file may no longer have the cause.
+        // Not fatal: the plan restarts the network, and the new cluster file may have removed the cause.
         events.warning(format!("network: {}", crate::error::chain(&e)));
     }
     Ok(())
 }
 
-/// Refuses a cluster with a node whose agent is from a newer release.
+/// Fails if any node runs an agent from a newer release.
 pub(crate) fn refuse_newer_agents(observed: &Observed) -> Result<(), ClusterError> {
     let newer = observed.nodes.values().find_map(|node| node.other_version.clone());
     newer.map_or(Ok(()), |why| Err(ClusterError::Refused(why)))

@@ -1,5 +1,5 @@
-//! Container images for the running nodes of a Kubernetes cluster. Those that nodes boot with are a layer, made by
-//! `stead-image`.
+//! Imports container images into the running nodes of a Kubernetes cluster. Images that nodes have at boot are built
+//! into a layer by `stead-image` instead.
 
 use crate::{ClusterError, Events, Host, Record, remote};
 use futures_util::future::join_all;
@@ -11,15 +11,11 @@ use stead_agent::{Client, Event};
 use stead_model::{ClusterName, NodeName, agent::ExecRequest};
 use tokio::{fs::File, io::AsyncReadExt as _};
 
-/// How much of an archive is sent at a time.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Reads an archive from standard input into the images that the kubelet sees.
+/// Imports an archive from stdin into the containerd namespace that the kubelet uses.
 const IMPORT: [&str; 6] = ["ctr", "--namespace", "k8s.io", "images", "import", "-"];
 
-/// Imports archives of container images into all nodes of a running cluster, into all at the same time.
-///
-/// # Errors
-/// The cluster does not run Kubernetes, or what kept a node from importing one.
+/// Imports container image archives into all nodes of a running Kubernetes cluster, in parallel.
 pub async fn load(
     host: &Host,
     cluster: &ClusterName,
@@ -29,7 +25,7 @@ pub async fn load(
     let record = Record::require(&host.layout(cluster))?;
     if !record.engine.has_control_planes() {
         return Err(ClusterError::Refused(format!(
-            "cluster {cluster} runs {}, and only nodes of Kubernetes take container images",
+            "cluster {cluster} runs {}; container images can only be loaded into Kubernetes nodes",
             record.engine
         )));
     }
@@ -63,7 +59,7 @@ async fn import(agent: &Client, archive: &Path, events: &Events) -> Result<(), C
         let (mut buffer, mut sent, mut told) = (vec![0; CHUNK_BYTES], 0, None);
         loop {
             let read = file.read(&mut buffer).await.map_err(ClusterError::file("read", archive))?;
-            // A command that has ended says why.
+            // If the command has exited, its output explains why.
             if read == 0 || input.stdin(buffer[..read].to_vec()).await.is_err() {
                 let _ = input.close_stdin().await;
                 return Ok::<(), ClusterError>(());
@@ -86,7 +82,7 @@ async fn import(agent: &Client, archive: &Path, events: &Events) -> Result<(), C
                     let last = said.trim().lines().next_back().unwrap_or_default().to_owned();
                     return Err(exit.error.unwrap_or(last));
                 }
-                Ok(None) => return Err("the command ended without a result".to_owned()),
+                Ok(None) => return Err("the command closed its connection without an exit status".to_owned()),
                 Err(e) => return Err(e.to_string()),
             }
         }
@@ -99,14 +95,11 @@ async fn import(agent: &Client, archive: &Path, events: &Events) -> Result<(), C
     })
 }
 
-/// Whether an archive can be read, before anything is done with it.
-///
-/// # Errors
-/// Why not.
+/// Checks that an archive is a readable regular file.
 pub fn check_archive(path: &Path) -> io::Result<()> {
     // Opening a named pipe would block.
     match path.metadata()?.is_file() {
         true => fs::File::open(path).map(drop),
-        false => Err(io::Error::other("is not a file")),
+        false => Err(io::Error::other("not a regular file")),
     }
 }

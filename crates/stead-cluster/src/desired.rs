@@ -1,4 +1,5 @@
-//! The desired state: network and machines, from record, image and identities, with nothing left to choose. Pure.
+//! Computes the desired state of a cluster's network and machines from its record, image and certificates. Has no side
+//! effects, and leaves no choice to later stages.
 
 use crate::{ClusterError, Layout, Record};
 use ipnet::IpNet;
@@ -30,69 +31,63 @@ use stead_model::{
     topology::Place,
 };
 
-/// Whom a bond asks whether its links work: with one that is down, the others still answer.
+/// How many ARP targets a bond monitors. With several targets, one node being down does not look like a link failure.
 const ASKED: usize = 4;
 
 /// The desired state of a cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Desired {
-    /// The host network.
     pub network: HostNetworkSpec,
-    /// The engine on all nodes.
     pub engine: EngineKind,
-    /// Version of the engine in the image, where its manifest tells.
+    /// The engine version in the image, if its manifest records one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Every node, in order.
+    /// All nodes, in cluster file order.
     pub nodes: Vec<DesiredNode>,
 }
 
 /// The desired state of one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct DesiredNode {
-    /// Its machine.
     pub machine: MachineSpec,
-    /// Its node spec. The engine's role is always `Join` here; the plan decides which node initialises.
+    /// The node spec. Its engine role is always `Join`; the plan decides which node initialises the cluster.
     pub spec: NodeSpec,
-    /// Address of its agent.
+    /// The address of the node's agent.
     pub agent: SocketAddr,
-    /// The disk on which the engine's state survives a restart; without one it is lost.
+    /// Serial of the disk that persists the engine's state. Without one, the state is lost on restart.
     pub data_disk: Option<String>,
 }
 
 /// Inputs of [`desired`].
 #[derive(Debug)]
 pub struct Inputs<'a> {
-    /// Paths.
     pub layout: &'a Layout,
-    /// The record.
     pub record: &'a Record,
-    /// Its image.
+    /// The manifest of the cluster's image.
     pub manifest: &'a Manifest,
-    /// Images of roles that have their own, by name.
+    /// Manifests of role-specific images, by name.
     pub images: &'a BTreeMap<ImageName, Manifest>,
-    /// The store's blob directory: files are named by the digest's hexadecimal digits.
+    /// The store's blob directory, where files are named by their hex digest.
     pub blobs: PathBuf,
-    /// Boot overlay layers of each node, in order.
+    /// Each node's boot overlay layers, in order.
     pub overlays: &'a BTreeMap<NodeName, Vec<Digest>>,
-    /// Manifests for a Kubernetes cluster, by name.
+    /// Kubernetes manifests, by name.
     pub manifests: &'a BTreeMap<String, String>,
-    /// Certificates of each node.
+    /// Each node's certificates.
     pub identities: &'a BTreeMap<NodeName, Identity>,
-    /// The host.
     pub host: &'a HostFacts,
-    /// The backend that `auto` means on it.
+    /// The backend that `auto` resolves to on this host.
     pub auto: Backend,
-    /// Where templates of machines are kept.
+    /// Directory of boot snapshots.
     pub templates: PathBuf,
-    /// Where remotes are kept.
+    /// Directory of trusted remotes.
     pub fleet: PathBuf,
 }
 
 /// Computes the desired state.
 ///
 /// # Errors
-/// [`ClusterError::Refused`] when the image cannot run as requested (no kernel for qemu, no such engine).
+/// Fails if the image cannot run as requested, for example because it has no kernel for QEMU.
 pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
     let spec = &inputs.record.spec;
     let refused = |why: String| Err(ClusterError::Refused(why));
@@ -102,7 +97,8 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
     let kind = inputs.record.engine;
     if let Some(first) = resolved.first().filter(|first| !kind.is_none() && !first.is_member) {
         return refused(format!(
-            "node {}: the first node starts the cluster of {kind}, and the role {} has no part in it: name another role first",
+            "node {}: the first node must initialise the {kind} cluster, but its role {} does not run the \
+             engine; list another role first",
             first.name, first.role
         ));
     }
@@ -113,11 +109,11 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         let engine = if node.is_member { kind } else { EngineKind::None };
         let image = node.image.as_ref().and_then(|name| inputs.images.get(name)).unwrap_or(inputs.manifest);
         let Some(boot) = &image.boot else {
-            return refused(format!("image {} is for instances, not for nodes: it cannot boot", image.name));
+            return refused(format!("image {} is an instance image and cannot boot as a node", image.name));
         };
         let backend = node.backend.or(inputs.auto);
         let profile = backend::profile(backend);
-        // What the host's own kernel lacks, it may load when it is used.
+        // Skip this check for namespaces: the host kernel may load missing modules on demand.
         let obstacles = if backend.has_kernel() || backend.is_remote() {
             backend::obstacles(backend, inputs.host)
         } else {
@@ -125,14 +121,15 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         };
         if !obstacles.is_empty() {
             return refused(format!(
-                "node {}: backend {backend} does not work on this host: {}",
+                "node {}: backend {backend} is not available on this host: {}",
                 node.name,
                 obstacles.join(", ")
             ));
         }
         if backend.has_kernel() && (boot.vmlinux.is_none() || boot.initrd.is_none()) {
             return refused(format!(
-                "node {}: image {} has no kernel, and {backend} machines boot one; add a kernel to the recipe, or use a backend that needs none: {}",
+                "node {}: image {} has no kernel, which the {backend} backend requires; add a kernel to \
+                 the recipe, or use one of these backends: {}",
                 node.name,
                 image.name,
                 backends_without_kernel()
@@ -140,7 +137,8 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         }
         if !backend.has_kernel() && !node.kernel_arguments.is_empty() {
             return refused(format!(
-                "node {}: kernel_arguments: {backend} machines run on their host's kernel; use `backend: qemu`",
+                "node {}: kernel_arguments cannot be used with the {backend} backend, which shares the \
+                 host's kernel; use `backend: qemu`",
                 node.name
             ));
         }
@@ -157,7 +155,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         let Some(identity) = inputs.identities.get(&node.name) else {
             return refused(format!("node {} has no certificate", node.name));
         };
-        // Several control planes must not share a member, whatever the workers do.
+        // Control planes must run on different members of the remote, regardless of where the workers run.
         let apart = part.is_some_and(|part| part.control_plane)
             && parts.iter().filter(|part| part.control_plane).count() > 1;
         let machine = MachineSpec {
@@ -211,7 +209,8 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
     Ok(Desired { network: host_network(inputs, &resolved, &parts), engine: kind, version, nodes })
 }
 
-/// Where a node's machine runs, unless on this host. Those that are `apart` are spread by themselves.
+/// Returns the node's placement on a remote, or `None` if it runs on this host. Nodes with `anti_affinity` get their
+/// own placement group.
 fn hosting(
     inputs: &Inputs<'_>,
     node: &ResolvedNode,
@@ -225,12 +224,13 @@ fn hosting(
     let refused = |why: String| Err(ClusterError::Refused(format!("node {}: {why}", node.name)));
     if !engine.is_none() && !engine.has_control_planes() {
         return refused(format!(
-            "its image has the engine {engine}, whose own instances would get no addresses on a remote"
+            "engine {engine} cannot run on a remote, because its instances would get no IP addresses"
         ));
     }
     if !engine.is_none() && !privileged {
         return refused(format!(
-            "{engine} needs `privileged: true` in `machine`, which makes whoever is root on a node root on its member of {remote}"
+            "{engine} requires `privileged: true` in `machine`; this gives root on a node root access to \
+             the member of {remote} that hosts it"
         ));
     }
     let owner = digest::of_bytes(identity.ca_pem.as_bytes()).hex()[..16].to_owned();
@@ -245,10 +245,8 @@ fn hosting(
     }))
 }
 
-/// The specs of nodes whose machines are not this host's, in order. The first node forms the engine's cluster, unless that exists.
-///
-/// # Errors
-/// As [`desired`], as far as it is about nodes.
+/// Returns the node specs of a bare-metal cluster, in order. The first node initialises the engine's cluster unless it
+/// already exists.
 pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterError> {
     let spec = &inputs.record.spec;
     let topology = Topology::of(spec).map_err(|(key, why)| ClusterError::Refused(format!("{key}: {why}")))?;
@@ -272,7 +270,7 @@ pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterEr
     Ok(specs)
 }
 
-/// Each node's part in a Kubernetes cluster; empty for other engines.
+/// Returns each member's Kubernetes configuration, or an empty list for other engines.
 fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> {
     let spec = &inputs.record.spec;
     let engine = inputs.record.engine;
@@ -280,7 +278,7 @@ fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> 
         return match &spec.kubernetes {
             None => Ok(Vec::new()),
             Some(_) => Err(ClusterError::Refused(format!(
-                "cluster {} has options for Kubernetes, but the engine of image {} is {engine}",
+                "cluster {} has a `kubernetes` section, but the engine of image {} is {engine}",
                 spec.name, spec.image
             ))),
         };
@@ -290,7 +288,7 @@ fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> 
     let image = inputs.manifest;
     if parts.iter().any(|part| part.registry.is_some()) && !image.packages.contains_key(REGISTRY_PACKAGE) {
         return Err(ClusterError::Refused(format!(
-            "kubernetes.registry: image {} lacks the package {REGISTRY_PACKAGE}; add it to the recipe",
+            "kubernetes.registry: image {} does not contain the package {REGISTRY_PACKAGE}; add it to the recipe",
             image.name
         )));
     }
@@ -305,9 +303,9 @@ fn backends_without_kernel() -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 
-/// The address by which the engines of other nodes know this one.
+/// Returns the address at which other members reach this node's engine.
 fn engine_address(node: &ResolvedNode, kubernetes: Option<&KubernetesSpec>) -> IpAddr {
-    // Its family is the one that the cluster file names first.
+    // Kubernetes uses the address family that the cluster file lists first.
     let own = kubernetes.and_then(|part| part.addresses.first());
     own.copied().unwrap_or_else(|| first_address(node))
 }
@@ -316,7 +314,7 @@ fn first_address(node: &ResolvedNode) -> IpAddr {
     node.nics.first().and_then(|n| n.addresses.first()).map_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpNet::addr)
 }
 
-/// An interface of a node, with its place in the topology.
+/// Builds the configuration of one of a node's interfaces.
 fn interface(nic: &ResolvedNic, place: &Place, all: &Topology) -> Interface {
     let mut interface = Interface {
         mtu: Some(nic.mtu),
@@ -355,7 +353,7 @@ fn node_spec(
         let Some(network) = spec.networks.iter().find(|n| n.name == nic.network) else { continue };
         let gateways: Vec<IpAddr> = network.host_addresses().iter().map(IpNet::addr).collect();
         nameservers.extend(&gateways);
-        // The file may lead the node out by another way.
+        // The cluster file may define its own default route.
         let has_default = |v4: bool| {
             place.routes.iter().any(|route| route.to.prefix_len() == 0 && route.to.addr().is_ipv4() == v4)
         };
@@ -458,7 +456,7 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
         let target = served.next()?;
         Some(PublishTarget { publish: p.clone(), target, others: served.collect(), identity: None })
     };
-    // It takes only who has a certificate of the cluster.
+    // The registry only accepts clients with a certificate from the cluster's CA.
     let registry = spec.publish_registry().as_ref().and_then(target);
     let registry = registry.map(|t| PublishTarget { identity: Some(inputs.layout.operator()), ..t });
     HostNetworkSpec {
@@ -473,9 +471,10 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
     }
 }
 
-/// The engine's API is published on a free loopback port, for the stock client; always the first entry of the network's
-/// published ports. It is that of the first node; when that does not answer, that of another one, which serves the same:
-/// any member, or where the engine has control planes, any of these.
+/// Publishes the engine's API on a free loopback port for the standard client. This is always the network's first
+/// published port.
+///
+/// Connections go to the first node and fail over to any other member, or on Kubernetes to any other control plane.
 fn engine_publish(
     record: &Record,
     nodes: &[ResolvedNode],

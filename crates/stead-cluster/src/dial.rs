@@ -1,6 +1,6 @@
-//! Connections to agents: inside a cluster's own network namespace, or from the host's to bare-metal nodes.
+//! Opens connections to agents, either from inside a cluster's network namespace or from the host to bare-metal nodes.
 //!
-//! Both diallers apply [`stead_os::route`] before every connection.
+//! Both dialers check the route with [`stead_os::route`] before every connection.
 
 use crate::blocking::blocking;
 use std::{
@@ -20,12 +20,12 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// Time limit for connecting to a node on this host: no cable is involved, so a slower connection never succeeds.
+/// Timeout for connecting to a node on this host. The link is virtual, so waiting longer does not help.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Timeout of the first attempt to connect; it doubles with each attempt. A node that is up answers within microseconds.
+/// Timeout of the first connection attempt; it doubles on each retry. A running node responds within microseconds.
 const FIRST_TRY: Duration = Duration::from_millis(20);
-/// Most sockets made at once. Whoever makes one enters the namespace with a thread of its own, which costs more than all of
-/// the rest.
+/// Maximum number of sockets created in one batch. Creating a socket requires a thread that enters the namespace, which
+/// costs more than the connection itself.
 const MOST_AT_ONCE: usize = 64;
 
 /// Dials from inside a network namespace.
@@ -35,24 +35,24 @@ pub struct NetnsDialer {
     spare: Mutex<Spare>,
 }
 
-/// Sockets for the next connections of one family.
+/// A pool of unused sockets for one address family.
 #[derive(Debug)]
 struct Spare {
     family: AddressFamily,
-    /// Each with the routing table of the namespace that it was created in.
+    /// Each socket is paired with the routing table of the namespace it was created in.
     sockets: Vec<(TcpStream, Arc<Routes>)>,
-    /// How many are made the next time: more each time, as one client connects to one node and another to a thousand.
+    /// Size of the next batch. It doubles each time, because a caller may connect to one node or to a thousand.
     next: usize,
 }
 
 impl NetnsDialer {
-    /// A dialler inside the network namespace with this name, as in `ip netns`.
+    /// Creates a dialer for the named network namespace (see `ip netns`).
     pub fn new(netns: impl Into<String>) -> Self {
         let spare = Spare { family: AddressFamily::INET, sockets: Vec::new(), next: 1 };
         Self { netns: netns.into(), spare: Mutex::new(spare) }
     }
 
-    /// A socket in the namespace, its routing table, and whether it was made just now.
+    /// Returns a socket in the namespace, its routing table, and whether the socket was just created.
     async fn socket(&self, address: SocketAddr) -> io::Result<(TcpSocket, Arc<Routes>, bool)> {
         let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let count = {
@@ -84,7 +84,8 @@ impl NetnsDialer {
         self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tries again sooner than TCP would (after a second): what is sent to a machine whose link is not up yet is lost.
+    /// Connects, retrying sooner than TCP's one-second retransmission: a SYN sent before the machine's link is up is
+    /// lost.
     async fn connect(&self, address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut patience = FIRST_TRY;
@@ -97,7 +98,7 @@ impl NetnsDialer {
             let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
             match timeout(patience.min(left), connect).await {
                 Ok(Ok(stream)) => return Ok(stream),
-                // The namespace may have been made anew since these sockets were.
+                // The namespace may have been recreated since the pooled sockets were opened.
                 Ok(Err(_)) if !is_new => self.spare().sockets.clear(),
                 Ok(Err(e)) => return Err(e),
                 Err(_) if patience < left => {
@@ -128,7 +129,7 @@ impl Dial for NetnsDialer {
 pub(crate) struct HostDialer;
 
 impl HostDialer {
-    /// Checks that the address is on-link, or that the user named a route to it.
+    /// Checks that the address is on-link, or in a routed network that the user has allowed.
     pub(crate) fn check(address: SocketAddr) -> Result<(), RouteError> {
         route::check(address.ip(), &route::routed_networks()?)
     }
@@ -146,10 +147,7 @@ impl Dial for HostDialer {
     }
 }
 
-/// A client of one node's agent.
-///
-/// # Errors
-/// The certificates are unusable.
+/// Returns a client for a node's agent that connects from inside `netns`.
 pub fn agent(
     identity: &Identity,
     netns: &str,

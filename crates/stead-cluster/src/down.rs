@@ -1,4 +1,4 @@
-//! `down`: removes everything of a cluster, in reverse order, and reports every error, not only the first.
+//! `stead down`: tears a cluster down in reverse order of creation. Continues after failures and reports all of them.
 
 use crate::{
     ClusterError, Events, Host, Layout, Record,
@@ -16,18 +16,19 @@ use stead_model::{ClusterName, NodeName};
 /// How a cluster is taken down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DownMode {
-    /// Everything is deleted, including disks; machines are killed, since nothing of them is needed any more.
+    /// Kill the machines and delete everything, including disks.
     Delete,
-    /// Machines are stopped cleanly; disks, certificates and the record stay, and `up` continues with them.
+    /// Shut the machines down cleanly and keep the disks, certificates and record, so that `up` can restart the
+    /// cluster.
     KeepDisks,
-    /// As [`DownMode::KeepDisks`], until this host boots again: `up --all` starts the cluster.
+    /// Like [`DownMode::KeepDisks`], but `up --all` restarts the cluster when the host boots.
     UntilBoot,
 }
 
-/// Takes a cluster down. A missing cluster is an error; an incomplete one is cleaned up.
+/// Takes a cluster down. Also cleans up a partially created cluster.
 ///
 /// # Errors
-/// [`ClusterError::Several`] with everything that could not be removed.
+/// Fails if the cluster does not exist. [`ClusterError::Several`] lists everything that could not be removed.
 pub async fn down(
     host: &Host,
     cluster: &ClusterName,
@@ -42,7 +43,7 @@ pub async fn down(
     let _lock = layout.take_lock()?;
     end_orphans(&layout, events).await?;
     if deleted {
-        // What is left on the host is removed as ever.
+        // Recreate the directory so that the normal teardown removes what is left on the host.
         files::private_dir(&layout.network())?;
     }
     if !layout.dir().exists() {
@@ -52,13 +53,13 @@ pub async fn down(
     if mode == DownMode::KeepDisks
         && let Ok(Some(record)) = Record::load(&layout)
     {
-        // Noted first: even if stopping fails, `up --all` must not start it.
+        // Record this first, so that `up --all` skips the cluster even if stopping it fails.
         Record { stopped: true, ..record }.save(&layout)?;
     }
     events.step("nodes");
     let nodes = layout.existing_nodes()?;
     let mut errors = Vec::new();
-    // A lock of each node, or a connection to it.
+    // Each node needs a file descriptor for its lock or its connection.
     stead_os::origin::allow_files();
     nodes.iter().for_each(|node| events.node(node, "stopping", ""));
     let stopped = match mode {
@@ -73,10 +74,10 @@ pub async fn down(
     }
     errors.extend(stopped.into_iter().filter_map(Result::err));
     if errors.iter().any(|e| matches!(e, ClusterError::StateNotSaved { .. })) {
-        // That node still runs, and needs its network.
+        // That node is still running and needs its network.
         return ClusterError::all(errors);
     }
-    // The machines' locks are held until their directories are gone.
+    // Hold the machines' locks until their directories are deleted.
     let mut guards = Vec::new();
     for node in &nodes {
         match machines::hold(&layout.node(node), node) {
@@ -85,7 +86,8 @@ pub async fn down(
         }
     }
     events.step("network");
-    // First: the kernel removes all links of a network at once much faster than one after the other.
+    // Remove the network first: the kernel deletes all links of a namespace much faster than it deletes them one by
+    // one.
     if let Err(e) = network_down(&layout, cluster).await {
         errors.push(e);
     }
@@ -98,7 +100,7 @@ pub async fn down(
         errors.push(ClusterError::Layers { cluster: cluster.clone(), source: e });
     }
     if !errors.is_empty() {
-        // The files stay: they record what is left, and another `down` tries again.
+        // Keep the state files, so that another `down` can remove what is left.
         return ClusterError::all(errors);
     }
     warn_of_forgotten_remote(&layout, &nodes, events);
@@ -119,45 +121,43 @@ pub async fn down(
     Ok(())
 }
 
-/// Nothing can be removed from a remote that this host does not know any more.
+/// Warns if the cluster ran on a remote that has since been removed, because its resources there cannot be deleted.
 fn warn_of_forgotten_remote(layout: &Layout, nodes: &[NodeName], events: &Events) {
     let hosting =
         nodes.iter().find_map(|node| remote::machine(layout, node).ok()).and_then(|machine| machine.hosting);
     if let Some(hosting) = hosting.filter(|hosting| hosting.check().is_err()) {
         events.warning(format!(
-            "remote {} is not known any more, and keeps what this cluster has there: all with user.stead.owner={}",
+            "remote {} is no longer configured, so this cluster's resources were left on it; they are \
+             marked with user.stead.owner={}",
             hosting.remote, hosting.owner
         ));
     }
 }
 
-/// Ends machines whose directories somebody deleted while they ran.
+/// Kills machines whose state directories were deleted while they were running.
 pub(crate) async fn end_orphans(layout: &Layout, events: &Events) -> Result<(), ClusterError> {
     let dir = layout.dir();
-    let orphans = blocking("look for machines", move || supervise::orphans(&dir)).await?;
+    let orphans = blocking("find orphaned machines", move || supervise::orphans(&dir)).await?;
     if orphans.is_empty() {
         return Ok(());
     }
     let cluster = layout.cluster();
     events.warning(format!(
-        "files of cluster {cluster} were deleted while it ran; what still runs is ended now"
+        "the files of cluster {cluster} were deleted while it was running; stopping its remaining machines"
     ));
     let dir = layout.dir();
-    let left = blocking("end machines", move || supervise::end_orphans(&dir)).await?;
+    let left = blocking("kill orphaned machines", move || supervise::end_orphans(&dir)).await?;
     if left.is_empty() {
         return Ok(());
     }
     let pids: Vec<String> = left.iter().map(i32::to_string).collect();
     Err(ClusterError::NotUp(format!(
-        "machines of cluster {cluster} do not end: processes {}",
+        "cannot stop the machines of cluster {cluster}: processes {} are still running",
         pids.join(", ")
     )))
 }
 
-/// Finishes what an interrupted command had begun to end: what is stopping has stopped when this returns.
-///
-/// # Errors
-/// A machine does not end.
+/// Finishes any shutdowns that an interrupted command started. When this returns, no machine is still stopping.
 pub(crate) async fn finish(layout: &Layout) -> Result<(), ClusterError> {
     let nodes = layout.existing_nodes()?;
     save_state::resume_all(layout, &nodes).await?;
@@ -167,10 +167,11 @@ pub(crate) async fn finish(layout: &Layout) -> Result<(), ClusterError> {
     machines::finish_ends(layout).await
 }
 
-/// Stops all machines. The workloads first: their engines may need each other to stop them in order.
+/// Shuts down all machines cleanly. Workloads are stopped first, because their engines may need each other to do that.
 pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Result<(), ClusterError>> {
     let agents: Vec<Option<Client>> = nodes.iter().map(|node| agent(layout, node)).collect();
-    // From the first workload that is stopped on, the whole has to be finished, so that `up` starts all of them again.
+    // Record the intent for all nodes before any workload stops, so that `up` restarts all of them after an
+    // interruption.
     let begin = |node: &NodeName| match save_state::needed(layout, node) {
         Some(disk) if save_state::pending(layout, node).is_none() => save_state::begin(layout, node, &disk),
         Some(_) => Ok(()),
@@ -180,7 +181,7 @@ pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Res
         }
     };
     let begun: Vec<Result<(), ClusterError>> = nodes.iter().map(begin).collect();
-    // An engine that does not answer stops what it has by itself.
+    // Ignore errors: an unreachable engine stops its own workloads at shutdown.
     join_all(agents.iter().flatten().map(Client::rest)).await;
     let stops = nodes.iter().zip(&agents).zip(begun).map(|((node, agent), begun)| async {
         begun?;
@@ -190,14 +191,14 @@ pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Res
     join_all(stops).await
 }
 
-/// A client of the agent of a node that runs.
+/// Returns a client for a node's agent, or `None` if the node is not running.
 pub(crate) fn agent(layout: &Layout, node: &NodeName) -> Option<Client> {
     supervise::observe(&layout.node(node))?;
     remote::agent(layout, &identities::operator(layout).ok()?, node).ok()
 }
 
 async fn network_down(layout: &Layout, cluster: &ClusterName) -> Result<(), ClusterError> {
-    // Without a readable spec an empty one is enough: all names derive from the cluster's.
+    // If the spec is unreadable, an empty one works too, because all names derive from the cluster name.
     let spec =
         files::read_json::<HostNetworkSpec>(&layout.network().join("network.json")).unwrap_or_default();
     let mut spec = spec.unwrap_or_else(|| HostNetworkSpec {
@@ -206,9 +207,9 @@ async fn network_down(layout: &Layout, cluster: &ClusterName) -> Result<(), Clus
         bridges: Vec::new(),
         publish: Vec::new(),
     });
-    // Somebody may have moved the state directory.
+    // The state directory may have been moved.
     spec.dir = layout.network();
-    blocking("take the network down", move || stead_machine::network::down(&spec))
+    blocking("tear down the network", move || stead_machine::network::down(&spec))
         .await?
         .map_err(|e| ClusterError::Network { cluster: cluster.clone(), source: Box::new(e) })
 }

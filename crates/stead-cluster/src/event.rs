@@ -1,44 +1,41 @@
-//! Progress events of a verb.
+//! Progress events that cluster operations send to the command line.
 
 use serde::Serialize;
 use stead_model::NodeName;
 use tokio::sync::mpsc::UnboundedSender;
 
-/// An event.
+/// A progress event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "event", rename_all = "lowercase")]
 pub enum Event {
-    /// A step of the verb started.
+    /// A step of the operation has started.
     Step {
-        /// What.
         text: String,
     },
     /// A node made progress.
     Node {
-        /// Which.
         node: NodeName,
-        /// `starting`, `agent`, `engine`, `joining`, `online`, `running`, `stopping`, `stopped`, `failed`.
+        /// One of `starting`, `agent`, `engine`, `joining`, `online`, `running`, `stopping`, `stopped` or `failed`.
         phase: &'static str,
-        /// Details for people.
+        /// Human-readable details.
         detail: String,
     },
     /// A warning for the operator.
     Warning {
-        /// What.
         text: String,
     },
 }
 
-/// A sink of events. Cheap to clone; a missing receiver is not an error.
+/// An event sink. It is cheap to clone, and drops events if the receiver is gone.
 #[derive(Debug, Clone)]
 pub struct Events(Option<UnboundedSender<Event>>);
 
 impl Events {
-    /// Sends events to a channel.
+    /// Creates a sink that sends events to a channel.
     pub fn to(sender: UnboundedSender<Event>) -> Self {
         Self(Some(sender))
     }
-    /// Discards events.
+    /// Creates a sink that discards events.
     pub fn none() -> Self {
         Self(None)
     }
@@ -51,11 +48,10 @@ impl Events {
     pub fn step(&self, text: impl Into<String>) {
         self.send(Event::Step { text: text.into() });
     }
-    /// Reports progress of a node.
+    /// Reports a node's progress.
     pub fn node(&self, node: &NodeName, phase: &'static str, detail: impl Into<String>) {
         self.send(Event::Node { node: node.clone(), phase, detail: detail.into() });
     }
-    /// Reports a warning.
     pub fn warning(&self, text: impl Into<String>) {
         self.send(Event::Warning { text: text.into() });
     }

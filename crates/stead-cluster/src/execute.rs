@@ -1,8 +1,8 @@
-//! Executes plans and makes no choices: a step starts when the steps it waits for have succeeded, steps that change the
-//! membership take turns, and steps that depend on a failed one are not started.
+//! Executes plans without making any choices.
 //!
-//! When the world does not match the plan any more, no further step starts, and [`converge`] observes and plans again,
-//! a bounded number of times.
+//! A step starts once its dependencies have succeeded, and never if one of them failed. Steps that change the
+//! membership run one at a time. If the cluster no longer matches the plan, no further step starts, and [`converge`]
+//! observes and replans a bounded number of times.
 
 use crate::{
     ClusterError, Events, Plan, check,
@@ -14,15 +14,14 @@ use crate::{
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::collections::BTreeSet;
 
-/// How often one command plans again. It is rare that a chosen member dies; four times in a row has another cause.
+/// How often one command may replan. A chosen member rarely dies; four failures in a row point to another cause.
 const REPLANS: usize = 3;
 
 /// Why a step did not succeed.
 #[derive(Debug)]
 pub(crate) enum Setback {
-    /// The world does not match the plan any more, with the difference.
+    /// The cluster no longer matches the plan. Contains a description of the difference.
     Moved(String),
-    /// The step failed.
     Failed(ClusterError),
 }
 
@@ -32,22 +31,21 @@ impl From<ClusterError> for Setback {
     }
 }
 
-/// What plans are made from and executed on: the cluster on this host, or one in memory.
+/// The cluster that plans are applied to: a real one on this host, or a simulated one in tests.
 pub(crate) trait World {
-    /// Observes everything that plans need.
+    /// Observes the current state of the cluster.
     async fn look(&mut self) -> Result<Observed, ClusterError>;
-    /// Records that this plan starts, before anything is changed.
+    /// Records the plan's intent before anything is changed.
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError>;
     /// Executes a step.
     async fn perform(&self, action: &Action) -> Result<(), Setback>;
 }
 
-/// Plans, checks and executes until the world is as desired. Returns the first plan, and the later ones made because
-/// the world had changed.
+/// Plans, verifies and executes until the cluster matches the desired state. Returns the first plan and any replans.
 ///
 /// # Errors
-/// Each node's failure; [`ClusterError::Unsound`] before anything is changed; [`ClusterError::Unsettled`] when the
-/// world changed too often.
+/// Returns every node's failure, [`ClusterError::InvalidPlan`] before anything is changed, or
+/// [`ClusterError::Unsettled`] if the cluster keeps changing.
 pub(crate) async fn converge(
     world: &mut impl World,
     desired: &Desired,
@@ -77,15 +75,15 @@ pub(crate) async fn converge(
             let cluster = desired.network.cluster.clone();
             return Err(ClusterError::LostMeanwhile { cluster, why });
         }
-        events.warning(format!("planned again: {why}"));
+        events.warning(format!("replanning: {why}"));
         later.push(plan.clone());
     }
 }
 
-/// The checked plan for the observed state.
+/// Returns a verified plan for the observed state.
 ///
 /// # Errors
-/// [`ClusterError::Refused`] when the members that run cannot become what is desired; [`ClusterError::Unsound`].
+/// Fails if the running members cannot make the requested version or role change, or if the plan fails verification.
 pub(crate) fn planned(desired: &Desired, observed: &Observed) -> Result<Plan, ClusterError> {
     let plan = plan::plan(desired, observed);
     if let Some(why) = upgrade::refusal(desired, observed).filter(|_| plan.initialises().is_none()) {
@@ -96,16 +94,15 @@ pub(crate) fn planned(desired: &Desired, observed: &Observed) -> Result<Plan, Cl
     Ok(plan)
 }
 
-/// Result of executing a plan.
+/// The result of executing a plan.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
-    /// Failures.
     pub(crate) failed: Vec<ClusterError>,
-    /// Differences between the world and the plan.
+    /// Differences found between the cluster and the plan.
     pub(crate) moved: Vec<String>,
 }
 
-/// Executes a plan as far as possible.
+/// Executes as many steps of a plan as possible.
 pub(crate) async fn execute(plan: &Plan, world: &impl World) -> Outcome {
     let mut outcome = Outcome::default();
     let mut done: BTreeSet<StepId> = BTreeSet::new();
@@ -146,7 +143,7 @@ mod tests {
     use std::cell::RefCell;
     use stead_model::EngineKind;
 
-    /// Logs when steps begin and end; each takes a few turns of the others.
+    /// A target that logs when steps begin and end. Each step yields a few times so that others can interleave.
     #[derive(Default)]
     struct Watched {
         log: RefCell<Vec<String>>,
@@ -208,8 +205,8 @@ mod tests {
                 assert!(at(&log, &first) < at(&log, &then), "{first}, {then}");
             }
         }
-        // All machines are started before the first of them is up.
-        assert!(at(&log, "begin node4: start") < at(&log, "end node1: start as the first of incus"));
+        // All machines start before the first one has finished starting.
+        assert!(at(&log, "begin node4: start") < at(&log, "end node1: start as the first incus member"));
     }
 
     #[test]
@@ -219,7 +216,7 @@ mod tests {
         assert_eq!(outcome.failed.len(), 1);
         at(&log, "end node3: join incus through node1");
         at(&log, "end node4: join incus through node1");
-        assert!(!log.iter().any(|l| l.contains("node2: join") || l.contains("at once")), "{log:#?}");
+        assert!(!log.iter().any(|l| l.contains("node2: join") || l.contains("all members")), "{log:#?}");
     }
 
     #[test]
@@ -229,8 +226,8 @@ mod tests {
         assert_eq!(outcome.moved, ["elsewhere"]);
         let moved = at(&log, "end node4: start");
         assert!(!log[moved..].iter().any(|l| l.starts_with("begin")), "{log:#?}");
-        // Running steps are waited for.
-        at(&log, "end node1: start as the first of incus");
+        // Steps that are already running are awaited.
+        at(&log, "end node1: start as the first incus member");
     }
 
     #[test]

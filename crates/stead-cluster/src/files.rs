@@ -1,4 +1,4 @@
-//! State files of clusters, through `stead-files`, with errors that name the file.
+//! Wraps `stead-files` for cluster state, with errors that name the file.
 
 use crate::ClusterError;
 use std::{fs, io, path::Path, time::Duration};
@@ -6,19 +6,13 @@ use stead_files::{Durability, Lock};
 use stead_model::format::{self, NewerFormat, Stored};
 use stead_os::mountinfo;
 
-/// Creates a directory and its parents that only their owner may enter.
-///
-/// # Errors
-/// As mkdir(2).
+/// Creates a directory and its parents with mode 0700.
 pub fn private_dir(path: &Path) -> Result<(), ClusterError> {
-    stead_files::private_dir(path).map_err(ClusterError::file("make directory", path))
+    stead_files::private_dir(path).map_err(ClusterError::file("create directory", path))
 }
 
-/// Writes a file atomically, readable only for its owner, on the disk when this returns. A file that already has this
-/// content is left unchanged. Returns whether it was written.
-///
-/// # Errors
-/// A step fails; the file then has its old content.
+/// Writes a file atomically and durably with mode 0600, unless it already has this content. Returns whether it was
+/// written. On failure the file keeps its old content.
 pub fn write(path: &Path, content: &[u8]) -> Result<bool, ClusterError> {
     if fs::read(path).is_ok_and(|old| old == content) {
         return Ok(false);
@@ -27,19 +21,16 @@ pub fn write(path: &Path, content: &[u8]) -> Result<bool, ClusterError> {
     Ok(true)
 }
 
-/// Writes a value as JSON, as [`write`].
-///
-/// # Errors
-/// As [`write`].
+/// Writes a value as JSON, like [`write`].
 pub fn write_json<T: Stored>(path: &Path, value: &T) -> Result<bool, ClusterError> {
     let text = format::encode(value).map_err(io::Error::from).and_then(|json| stead_files::to_json(&json));
     write(path, &text.map_err(ClusterError::file("write", path))?)
 }
 
-/// Reads a JSON state file; `None` when it does not exist.
+/// Reads a JSON state file. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// It cannot be read, is damaged, or was written by a newer Stead.
+/// Fails if the file is unreadable, damaged, or written by a newer Stead.
 pub fn read_json<T: Stored>(path: &Path) -> Result<Option<T>, ClusterError> {
     stead_files::read_json(path).map_err(|e| match e.kind() {
         io::ErrorKind::InvalidData if NewerFormat::find(&e).is_none() => {
@@ -49,16 +40,13 @@ pub fn read_json<T: Stored>(path: &Path) -> Result<Option<T>, ClusterError> {
     })
 }
 
-/// Refuses to touch a directory in which something is mounted: what is there is somebody else's.
-///
-/// # Errors
-/// [`ClusterError::Refused`] with the place.
+/// Fails if anything is mounted under `dir`, because Stead does not own the mounted files.
 pub fn check_unmounted(dir: &Path) -> Result<(), ClusterError> {
     let Ok(real) = dir.canonicalize() else { return Ok(()) };
     let mounts = mountinfo::read().map_err(|e| ClusterError::Refused(stead_os::chain(&e)))?;
     match mounts.iter().find(|mount| mount.at.starts_with(&real)) {
         Some(mount) => Err(ClusterError::Refused(format!(
-            "{0} is mounted in {1}, which is to be removed: `umount {0}` first",
+            "cannot remove {1}: {0} is mounted inside it; run `umount {0}` first",
             mount.at.display(),
             dir.display()
         ))),
@@ -66,37 +54,27 @@ pub fn check_unmounted(dir: &Path) -> Result<(), ClusterError> {
     }
 }
 
-/// Deletes a directory with all that is in it, but nothing through a mount.
-///
-/// # Errors
-/// Something is mounted in it, and nothing is deleted; or it cannot be deleted.
+/// Deletes a directory recursively. Deletes nothing if anything is mounted under it.
 pub fn remove_tree(dir: &Path) -> Result<(), ClusterError> {
     check_unmounted(dir)?;
     fs::remove_dir_all(dir).map_err(ClusterError::file("remove", dir))
 }
 
-/// A command that was killed while it started a process leaves its lock to that process until exec. That takes a
-/// millisecond, on an overloaded host up to this long.
+/// If a command is killed while spawning a process, the child holds the command's lock until it calls exec. That
+/// normally takes a millisecond, but can take this long on an overloaded host.
 const INHERITED_LOCK_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Takes an exclusive lock on a file, created when missing; `None` when another process keeps holding it. Held until
-/// dropped.
-///
-/// # Errors
-/// The file cannot be opened.
+/// Takes an exclusive lock on a file, creating it if necessary. Returns `None` if another process holds the lock.
 pub fn try_lock(path: &Path) -> Result<Option<Lock>, ClusterError> {
     Lock::take(path, INHERITED_LOCK_PATIENCE).map_err(ClusterError::file("lock", path))
 }
 
-/// Waits for an exclusive lock on a file, created when missing. Held until dropped.
-///
-/// # Errors
-/// The file cannot be opened.
+/// Waits for an exclusive lock on a file, creating it if necessary.
 pub fn wait_lock(path: &Path) -> Result<Lock, ClusterError> {
     Lock::wait(path).map_err(ClusterError::file("lock", path))
 }
 
-/// The last `lines` lines of a file, reading at most its last 64 KiB; empty when it does not exist.
+/// Returns the last `lines` lines within a file's last 64 KiB, or an empty string if the file does not exist.
 pub fn tail(path: &Path, lines: usize) -> String {
     const READ_BYTES: u64 = 64 << 10;
     let text = stead_files::tail(path, READ_BYTES);

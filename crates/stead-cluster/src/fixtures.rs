@@ -1,4 +1,4 @@
-//! Clusters for tests, as values.
+//! Builds desired and observed cluster states for unit tests.
 
 use crate::{
     ClusterError, Layout, Record,
@@ -19,10 +19,10 @@ use stead_model::{
     recipe::RecipeKind,
 };
 
-/// Disks that keep a node's state.
+/// A `machine` section with a data disk.
 pub(crate) const DATA: &str = "machine: {disks: [{name: data, size: 1GiB, role: data}]}";
 
-/// The disks of examples/demo.yaml.
+/// A `machine` section with the storage disk from examples/demo.yaml.
 pub(crate) const POOL: &str = "machine: {disks: [{name: pool, size: 8GiB, role: storage}]}";
 
 fn digest(n: u8) -> Digest {
@@ -56,12 +56,13 @@ fn manifest(layer: u8, engine: EngineKind) -> Manifest {
     }
 }
 
-/// The desired state for a cluster file, given without name and image, and an image whose root layer has this number.
+/// Returns the desired state for a cluster file, given without `name` and `image`. `layer` selects the digest of the
+/// image's root layer.
 pub(crate) fn want(yaml: &str, layer: u8, engine: EngineKind) -> Desired {
     try_want(yaml, layer, engine).unwrap()
 }
 
-/// As [`want`], for what may be refused. The host has QEMU, and no KVM.
+/// Like [`desired_state`], but returns errors. The simulated host has QEMU but no KVM.
 pub(crate) fn try_want(yaml: &str, layer: u8, engine: EngineKind) -> Result<Desired, ClusterError> {
     let spec = ClusterSpec::from_yaml("c", &format!("name: demo\nimage: incus-node\n{yaml}")).unwrap();
     let identity = Identity { ca_pem: "ca".into(), certificate_pem: "c".into(), key_pem: "k".into() };
@@ -103,7 +104,7 @@ pub(crate) fn name(node: &str) -> NodeName {
     node.parse().unwrap()
 }
 
-/// What a supervisor reports of a machine in this phase.
+/// Returns the state that a supervisor reports for a machine in this phase.
 pub(crate) fn machine_state(phase: MachinePhase) -> MachineState {
     MachineState {
         supervisor_pid: 1,
@@ -116,7 +117,7 @@ pub(crate) fn machine_state(phase: MachinePhase) -> MachineState {
     }
 }
 
-/// An agent's status; `engine`: its state and the certificate of its cluster.
+/// Returns an agent status. `engine` is the engine's state and its cluster certificate.
 pub(crate) fn status(node: &NodeName, engine: Option<(EngineState, Option<String>)>) -> NodeStatus {
     NodeStatus {
         name: node.clone(),
@@ -146,7 +147,7 @@ pub(crate) fn status(node: &NodeName, engine: Option<(EngineState, Option<String
     }
 }
 
-/// The observed state after `desired` was applied, with every engine in this state.
+/// Returns the observed state after `desired` has been applied, with every engine in the given state.
 pub(crate) fn as_applied(desired: &Desired, engine: EngineState, members: &[&str]) -> Observed {
     Observed {
         network: Some(desired.network.clone()),

@@ -1,7 +1,7 @@
-//! Keeps commands away from state that a newer Stead wrote.
+//! Prevents commands from modifying state written by a newer Stead.
 //!
-//! Most readers treat a missing or damaged state file as "start this part again". That would destroy a newer release's state,
-//! so commands check all files of a cluster here before they change anything.
+//! Most readers recreate a missing or damaged state file, which would destroy a newer release's state. Commands
+//! therefore check all of a cluster's files here before they change anything.
 
 use crate::{ClusterError, Layout, Record, files};
 use std::path::Path;
@@ -12,7 +12,7 @@ use stead_model::{
     format::{NewerFormat, Stored},
 };
 
-/// Fails if a newer Stead wrote this file. Any other problem is left to the code that needs the file.
+/// Fails if a newer Stead wrote this file. Other errors are left to the code that reads the file.
 pub(crate) fn refuse_newer<T: Stored>(path: &Path) -> Result<(), ClusterError> {
     match files::read_json::<T>(path) {
         Err(error) if NewerFormat::find(&error).is_some() => Err(error),
@@ -20,7 +20,7 @@ pub(crate) fn refuse_newer<T: Stored>(path: &Path) -> Result<(), ClusterError> {
     }
 }
 
-/// Fails if a newer Stead wrote any state file of the cluster, or started one of its supervisors.
+/// Fails if a newer Stead wrote any of the cluster's state files or started one of its supervisors.
 pub(crate) fn check_cluster(layout: &Layout) -> Result<(), ClusterError> {
     refuse_newer::<Record>(&layout.record())?;
     refuse_newer::<Identity>(&layout.operator())?;

@@ -1,67 +1,66 @@
-//! The health of a node, from its agent's status. Pure.
+//! Interprets an agent's status report. Has no side effects.
 
 use serde::Serialize;
 use stead_model::agent::{EngineState, NodePhase, NodeStatus, ServiceState, ServiceStatus};
 
-/// The serialised form of a value, such as `online`.
+/// Returns the serialised name of an enum value, such as `online`.
 pub(crate) fn word<T: Serialize>(value: &T) -> String {
     serde_json::to_value(value).ok().and_then(|v| v.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
-/// Whether all services run.
+/// Returns whether all services are running.
 pub(crate) fn is_running(s: &NodeStatus) -> bool {
     s.phase == NodePhase::Running
 }
 
-/// Whether all services run and have settled.
+/// Returns whether all services are running and have settled.
 pub(crate) fn runs(s: &NodeStatus) -> bool {
     is_running(s) && s.settled()
 }
 
-/// State of its engine.
 pub(crate) fn engine(s: &NodeStatus) -> Option<EngineState> {
     s.engine.as_ref().map(|e| e.state)
 }
 
-/// Whether its engine answers.
+/// Returns whether the engine has finished starting and responds to requests.
 pub(crate) fn engine_answers(s: &NodeStatus) -> bool {
     engine(s).is_some_and(|e| e != EngineState::Starting)
 }
 
-/// Whether the engine is an online member (or was evacuated).
+/// Returns whether the engine is an online or evacuated member.
 pub(crate) fn is_online(state: EngineState) -> bool {
     matches!(state, EngineState::Online | EngineState::Evacuated)
 }
 
-/// Whether others can go through the engine's member, even if it is not yet one that works itself.
+/// Returns whether the member can handle joins for other nodes, even if it is not ready to run workloads yet.
 pub(crate) fn serves(state: EngineState) -> bool {
     is_online(state) || state == EngineState::Serving
 }
 
-/// Prospects of a node that is not healthy yet.
+/// Why a node is not healthy yet.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outlook {
-    /// It could not boot.
+    /// The node failed to boot.
     Rescue(String),
-    /// Its engine refused its configuration for good.
+    /// The engine permanently rejected its configuration.
     Refused(String),
-    /// A service failed for good.
+    /// A service failed permanently.
     Failed { service: String, why: String },
-    /// It waits for something.
+    /// The node is still starting. Contains what it is waiting for.
     Waits(String),
 }
 
-/// The prospects of a node that is not healthy yet.
+/// Explains why a node is not healthy yet.
 pub(crate) fn outlook(s: &NodeStatus) -> Outlook {
     if let Some(why) = &s.rescue {
         return Outlook::Rescue(why.clone());
     }
     if let Some(x) = s.services.iter().find(|x| x.state == ServiceState::Failed) {
-        let why = x.last_exit.as_deref().unwrap_or("no reason known").to_owned();
+        let why = x.last_exit.as_deref().unwrap_or("unknown reason").to_owned();
         return Outlook::Failed { service: x.name.clone(), why };
     }
     if let Some(e) = s.engine.as_ref().filter(|e| e.refused) {
-        return Outlook::Refused(e.detail.clone().unwrap_or_else(|| "no reason known".to_owned()));
+        return Outlook::Refused(e.detail.clone().unwrap_or_else(|| "unknown reason".to_owned()));
     }
     let engine = s.engine.iter().map(|e| {
         let detail = e.detail.as_ref().map(|d| format!(" ({d})")).unwrap_or_default();
@@ -75,7 +74,7 @@ pub(crate) fn outlook(s: &NodeStatus) -> Outlook {
     Outlook::Waits(engine.chain(services).collect::<Vec<_>>().join("; "))
 }
 
-/// Time since its power-on, as text.
+/// Formats the node's uptime.
 pub(crate) fn uptime(status: &NodeStatus) -> String {
     format!("{:.1} s", status.uptime_ms as f64 / 1000.0)
 }
@@ -148,7 +147,7 @@ mod tests {
         (refused.refused, refused.detail) = (true, Some("cannot create the pool: no such driver".into()));
         assert_eq!(outlook(&s), Outlook::Refused("cannot create the pool: no such driver".into()));
         s.services[2].state = ServiceState::Failed;
-        assert_eq!(outlook(&s), Outlook::Failed { service: "web".into(), why: "no reason known".into() });
+        assert_eq!(outlook(&s), Outlook::Failed { service: "web".into(), why: "unknown reason".into() });
         s.rescue = Some("no root".into());
         assert_eq!(outlook(&s), Outlook::Rescue("no root".into()));
     }

@@ -1,4 +1,4 @@
-//! Certificates of a cluster: its CA, and the identities of the operator and of every node.
+//! Manages a cluster's CA and the certificates of the operator and the nodes.
 
 use crate::{ClusterError, Layout, Record, files};
 use std::{collections::BTreeMap, fs, io, net::IpAddr, path::Path, time::SystemTime};
@@ -16,10 +16,7 @@ pub(crate) struct Pki {
 }
 
 impl Pki {
-    /// Loads them from the files. Missing ones, and those due for renewal, are made now but not written yet.
-    ///
-    /// # Errors
-    /// A file cannot be read, or a certificate cannot be made.
+    /// Loads the certificates. Missing ones and those due for renewal are issued in memory; [`Self::save`] writes them.
     pub(crate) fn load(layout: &Layout, record: &Record) -> Result<Self, ClusterError> {
         let cluster = layout.cluster();
         let failed = |e: PkiError| ClusterError::Pki { cluster: cluster.clone(), source: Box::new(e) };
@@ -32,7 +29,7 @@ impl Pki {
         };
         let usable = |i: &Identity| i.ca_pem == ca.certificate_pem() && !renewal_due(&i.certificate_pem, now);
         let operator: Option<Identity> = files::read_json(&layout.operator()).ok().flatten().filter(usable);
-        // A node's is in the spec that it got.
+        // A node's certificate is stored in its node spec.
         let kept = |node: &NodeName| {
             let spec: Option<NodeSpec> =
                 files::read_json(&layout.node_spec_dir(node).join("node.json")).ok().flatten();
@@ -57,10 +54,7 @@ impl Pki {
         Ok(Self { ca, operator, nodes })
     }
 
-    /// Writes those of the CA and the operator, if they have changed. A node's are written with its spec.
-    ///
-    /// # Errors
-    /// A file cannot be written.
+    /// Writes the CA and the operator's certificate if they changed. Node certificates are written with the node specs.
     pub(crate) fn save(&self, layout: &Layout) -> Result<(), ClusterError> {
         files::private_dir(&layout.pki())?;
         files::write(&layout.pki().join("ca.pem"), self.ca.certificate_pem().as_bytes())?;
@@ -69,13 +63,10 @@ impl Pki {
     }
 }
 
-/// The operator's identity of an existing cluster.
-///
-/// # Errors
-/// It was never written, because the first `up` was interrupted.
+/// Loads the operator's identity. Fails if the first `up` was interrupted before writing it.
 pub(crate) fn operator(layout: &Layout) -> Result<Identity, ClusterError> {
     files::read_json(&layout.operator())?.ok_or_else(|| {
-        ClusterError::NotUp(format!("cluster {} was never brought up completely", layout.cluster()))
+        ClusterError::NotUp(format!("cluster {} was not fully created", layout.cluster()))
     })
 }
 

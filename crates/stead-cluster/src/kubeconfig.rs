@@ -1,7 +1,6 @@
-//! Kubeconfigs: one that has everything in it, and its place in a user's own file.
+//! Builds self-contained kubeconfigs and merges them into a user's kubeconfig file.
 //!
-//! Owns what is written, as values. Files are read and written by the callers; only a user's own file is changed here, under
-//! the lock that kubectl uses.
+//! The merge is the only operation here that writes a file. It takes the same lock as kubectl.
 
 use crate::ClusterError;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -19,20 +18,19 @@ use std::{
 };
 use stead_model::{ClusterName, text};
 
-/// How long another program may change the user's file.
+/// How long to wait while another process holds the kubeconfig lock.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
-/// Pause between two attempts to take the lock.
 const LOCK_POLL: Duration = Duration::from_millis(20);
 
-/// The name of a cluster in kubeconfigs. It is not the cluster's own: a user's file may have another one of that name.
+/// Returns the cluster's kubeconfig context name. It is prefixed to avoid clashing with the user's other clusters.
 pub fn context_name(cluster: &ClusterName) -> String {
     format!("stead-{cluster}")
 }
 
-/// A kubeconfig with everything in it, from one that names files: the engine's, with the client's certificate beside it.
+/// Returns a copy of the engine's kubeconfig with all referenced certificate files embedded.
 ///
 /// # Errors
-/// What it lacks.
+/// Returns a phrase that names the missing field or unreadable file.
 pub(crate) fn embedded(
     cluster: &ClusterName,
     engine: &Value,
@@ -44,7 +42,7 @@ pub(crate) fn embedded(
             return Ok(data.to_owned());
         }
         let file = within.get(key).and_then(Value::as_str).ok_or_else(|| format!("has no {key}"))?;
-        read(file).map(|bytes| STANDARD.encode(bytes)).map_err(|e| format!("names {file}: {e}"))
+        read(file).map(|bytes| STANDARD.encode(bytes)).map_err(|e| format!("refers to unreadable file {file}: {e}"))
     };
     let server =
         engine.pointer("/clusters/0/cluster/server").and_then(Value::as_str).ok_or("has no server")?;
@@ -65,18 +63,15 @@ pub(crate) fn embedded(
     }))
 }
 
-/// The text of a kubeconfig.
-///
-/// # Errors
-/// It cannot be serialised.
+/// Serialises a kubeconfig as YAML.
 pub fn to_yaml(config: &Value) -> Result<String, ClusterError> {
-    // Certificates stand on one line, where other tools look for them.
+    // Keep certificates on one line, because other tools expect that.
     let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
     serde_saphyr::to_string_with_options(config, options)
-        .map_err(|e| ClusterError::Refused(format!("cannot write a kubeconfig: {e}")))
+        .map_err(|e| ClusterError::Refused(format!("cannot serialise the kubeconfig: {e}")))
 }
 
-/// Whether kubectl would take it for a kubeconfig; the kind may be left out.
+/// Returns whether kubectl would accept the value as a kubeconfig. `kind` is optional.
 fn is_config(own: &Value) -> bool {
     let Some(keys) = own.as_object() else { return false };
     match keys.get("kind") {
@@ -87,10 +82,7 @@ fn is_config(own: &Value) -> bool {
     }
 }
 
-/// A user's kubeconfig with the entries of another, which replace those of the same names. Everything else stays.
-///
-/// # Errors
-/// Why it is no kubeconfig.
+/// Merges `new` into a user's kubeconfig. Entries with the same names are replaced; everything else is kept.
 fn merged(own: Option<Value>, new: &Value) -> Result<Value, String> {
     let mut own = match own {
         None | Some(Value::Null) => json!({"apiVersion": "v1", "kind": "Config"}),
@@ -112,7 +104,7 @@ fn merged(own: Option<Value>, new: &Value) -> Result<Value, String> {
     Ok(own)
 }
 
-/// Held while a user's file is changed; other programs respect it.
+/// The lock file that kubectl and other tools take before changing a kubeconfig.
 struct KubectlLock(PathBuf);
 
 impl KubectlLock {
@@ -127,7 +119,7 @@ impl KubectlLock {
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists && began.elapsed() < LOCK_PATIENCE => {
                     thread::sleep(LOCK_POLL);
                 }
-                Err(e) => return Err(ClusterError::file("lock the kubeconfig with", path)(e)),
+                Err(e) => return Err(ClusterError::file("create the kubeconfig lock", path)(e)),
             }
         }
     }
@@ -139,24 +131,24 @@ impl Drop for KubectlLock {
     }
 }
 
-/// Adds the entries of a kubeconfig to a user's file and makes its context the current one. The file is replaced at once,
-/// keeps its owner, and is private.
+/// Merges a kubeconfig into the user's file and makes its context current. The file is replaced atomically, keeps its
+/// owner, and gets mode 0600.
 ///
 /// # Errors
-/// The file is not a kubeconfig, is being changed by another program, or cannot be written.
+/// Fails if the file is not a kubeconfig, is locked by another process, or cannot be written.
 pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
     let refused = |why: &str| Err(ClusterError::Refused(format!("{} {why}", file.display())));
-    // A link stays one.
+    // Write through a symlink instead of replacing it.
     let real = match fs::canonicalize(file) {
         Ok(real) => real,
-        Err(_) if fs::symlink_metadata(file).is_ok() => return refused("is a link that leads nowhere"),
+        Err(_) if fs::symlink_metadata(file).is_ok() => return refused("is a dangling symlink"),
         Err(_) => file.to_owned(),
     };
     if fs::metadata(&real).is_ok_and(|found| !found.is_file()) {
         return refused("is not a file");
     }
     let (Some(dir), Some(name)) = (real.parent(), real.file_name()) else { return refused("is not a file") };
-    let folder = Folder::made(dir).map_err(ClusterError::file("make", dir))?;
+    let folder = Folder::made(dir).map_err(ClusterError::file("create", dir))?;
     let _lock = KubectlLock::take(file)?;
     let at = folder.path.join(name);
     let (own, owner) = match fs::symlink_metadata(&at) {
@@ -175,7 +167,7 @@ pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
     };
     let all = merged(own, new).map_err(|why| ClusterError::Refused(format!("{} {why}", file.display())))?;
     let replace = || {
-        // Under a name that nobody can know before.
+        // Use an unpredictable temporary name.
         let mut beside = tempfile::Builder::new().prefix(".stead-").tempfile_in(&folder.path)?;
         beside.write_all(to_yaml(&all).map_err(io::Error::other)?.as_bytes())?;
         fchown(beside.as_file(), Some(owner.uid()), Some(owner.gid()))?;
@@ -185,26 +177,26 @@ pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
     replace().map(drop).map_err(ClusterError::file("write", file))
 }
 
-/// An open directory. Root changes files in directories of users, who may change what a path means at any moment: this one
-/// stays the same.
+/// A directory held open by file descriptor. Root writes into directories owned by users, who could redirect the path
+/// at any time; the descriptor keeps referring to the same directory.
 struct Folder {
     file: fs::File,
-    /// Leads to it as long as it is open.
+    /// The `/proc/self/fd` path, valid while `file` is open.
     path: PathBuf,
 }
 
 impl Folder {
-    /// Opens a directory, whose path must have no links.
+    /// Opens a directory. The path must not contain symlinks.
     fn open(dir: &Path) -> io::Result<Self> {
         let file = fs::File::open(dir)?;
         let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
         match fs::read_link(&path)? == dir {
             true => Ok(Self { file, path }),
-            false => Err(io::Error::other("its path changes")),
+            false => Err(io::Error::other("the path changed while it was being opened")),
         }
     }
 
-    /// Opens a directory, and makes what is missing of its path: that belongs to the owner of what is there.
+    /// Opens a directory, creating missing components with the same owner as their parent.
     fn made(dir: &Path) -> io::Result<Self> {
         match fs::canonicalize(dir) {
             Ok(real) => Self::open(&real),
@@ -239,7 +231,7 @@ mod tests {
         assert!(fs::read_to_string(&real).unwrap().contains("stead-demo"));
         for other in [nowhere.as_path(), dir.path(), Path::new("/dev/null")] {
             let said = merge(&demo(), other).unwrap_err().to_string();
-            assert!(said.contains("is not a file") || said.contains("leads nowhere"), "{said}");
+            assert!(said.contains("is not a file") || said.contains("dangling symlink"), "{said}");
         }
         assert!(!fs::metadata("/dev/null").unwrap().is_file());
     }
@@ -271,7 +263,7 @@ mod tests {
         let read = || -> Value { text::from_yaml("config", &fs::read_to_string(&file).unwrap()).unwrap() };
         assert_eq!(read(), demo());
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-        // Other clusters, and keys that nobody here knows.
+        // Other clusters and unknown keys are preserved.
         let work = "apiVersion: v1\nkind: Config\nextensions: [{name: e, extension: {a: 1.50}}]\npreferences: {}\n\
             clusters:\n- name: work\n  cluster: {server: 'https://work', insecure-skip-tls-verify: true}\n\
             users:\n- name: stead-demo\n  user: {token: old}\n- name: work\n  user: {token: '0123'}\n\
@@ -285,7 +277,7 @@ mod tests {
         }
         assert_eq!((&after["users"][0], &after["users"][1]), (&before["users"][1], &demo()["users"][0]));
         assert_eq!(after["current-context"], "stead-demo");
-        // What is no kubeconfig is left as it is.
+        // A file that is not a kubeconfig is left unchanged.
         for other in ["- a\n", "clusters: 5\n", "a: b: c\n", "name: demo\nnodes: 3\n", "kind: Pod\n"] {
             fs::write(&file, other).unwrap();
             assert!(merge(&demo(), &file).is_err());

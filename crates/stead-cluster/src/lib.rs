@@ -1,13 +1,12 @@
-//! Clusters made by Stead: turns a cluster file into machines, networks and one engine, and keeps them so.
+//! Turns a cluster file into machines, networks and an engine cluster, and reconciles them when the file changes.
 //!
-//! observe -> plan -> check -> execute: [`desired`] computes what should be, [`observe`] what is, [`plan`] (pure) the
-//! steps and their order, [`check`] (pure and independent) whether the plan is sound, and [`up`] executes it. State is
-//! files under one directory ([`layout`]), written atomically and guarded by a lock; whatever is killed at whatever
-//! moment, `up` can continue and `down` can clean up.
+//! Every change follows four stages: observe the current state, plan the steps that lead to the desired state, verify
+//! the plan with an independent checker, and apply it. Planning and checking have no side effects. State is stored as
+//! files in one directory, written atomically under a lock. If a command is killed at any point, `up` can resume and
+//! `down` can clean up.
 //!
-//! A machine without a cluster is made in [`alone`].
-//!
-//! Does not own machines and networks (`stead-machine`), nodes (`stead-node`) or images (`stead-image`).
+//! Machines and networks are implemented in `stead-machine`, the node's software in `stead-node`, and images in
+//! `stead-image`.
 
 pub mod alone;
 pub mod backup;
@@ -66,45 +65,40 @@ pub use record::Record;
 use std::path::PathBuf;
 use stead_image::Store;
 
-/// Paths on this host: everything a verb needs besides its arguments.
+/// The paths on this host that cluster operations need.
 #[derive(Debug, Clone)]
 pub struct Host {
-    /// State directory, e.g. `/var/lib/stead`.
+    /// The state directory, such as `/var/lib/stead`.
     pub state_dir: PathBuf,
-    /// Where clusters are kept: the same, or an ordinary user's own directory.
+    /// The directory that holds this user's clusters. For root it equals `state_dir`; rootless users have their own.
     pub own: PathBuf,
-    /// The `stead` binary, from which supervisors are started.
+    /// The `stead` binary, used to start supervisors.
     pub exe: PathBuf,
 }
 
 impl Host {
-    /// Where machines without a cluster are kept.
+    /// Returns the directory of standalone machines.
     pub fn machines(&self) -> PathBuf {
         self.own.join("machines")
     }
-    /// The store with the images that clusters and machines are started from: the usual one, or the user's own.
+    /// Returns the image store that this user's clusters and machines boot from.
     pub fn own_images(&self) -> PathBuf {
         self.own.join("images")
     }
-    /// Where keys, journals and backups of other people's clusters are kept.
+    /// Returns the directory of keys, journals and backups for `stead fleet`.
     pub fn fleet(&self) -> PathBuf {
         self.state_dir.join("fleet")
     }
-    /// Where the templates are kept that machines go on from.
+    /// Returns the directory of boot snapshots.
     pub fn templates(&self) -> PathBuf {
         self.own.join("templates")
     }
-    /// The image store.
-    ///
-    /// # Errors
-    /// It cannot be opened or made.
+    /// Opens the shared image store, creating it if necessary.
     pub fn store(&self) -> Result<Store, ClusterError> {
         Ok(Store::open(&self.state_dir.join("images"))?)
     }
-    /// This user's own store, with all of an image in it: what is started from there needs nobody else's.
-    ///
-    /// # Errors
-    /// The image is in neither store, or cannot be copied.
+    /// Returns this user's image store after copying `image` into it, so that running machines do not depend on the
+    /// shared store.
     pub fn own_image(&self, image: &stead_model::Digest) -> Result<Store, ClusterError> {
         let usual = self.store()?;
         if self.own == self.state_dir {
@@ -114,14 +108,10 @@ impl Host {
         own.take(&usual, image)?;
         Ok(own)
     }
-    /// The files of one cluster.
     pub fn layout(&self, cluster: &stead_model::ClusterName) -> Layout {
         Layout::new(&self.own, cluster)
     }
-    /// Names of the clusters that have a record here, sorted.
-    ///
-    /// # Errors
-    /// The directory cannot be read.
+    /// Returns the names of this user's clusters, sorted.
     pub fn clusters(&self) -> Result<Vec<stead_model::ClusterName>, ClusterError> {
         Layout::list(&self.own)
     }

@@ -1,15 +1,16 @@
-//! Nodes that are lost for good, when their cluster goes on without them. Their disks are put aside: with them, the next `up` would
-//! start members of the old cluster, and two of them would be its majority.
+//! Quarantines the disks of nodes that were declared permanently lost.
+//!
+//! Otherwise the next `up` would start them as members of the old cluster, and two of them could form a second quorum.
 
 use crate::{ClusterError, Layout, machines};
 use std::{fs, path::PathBuf};
 use stead_model::NodeName;
 
-/// Puts the disks of stopped nodes aside, beside where they were, and returns where they are now. Nodes without disks, and names that
-/// no node has, are passed over. The next `up` makes these nodes anew; `down` deletes the disks.
+/// Renames the disk directories of stopped nodes and returns the new paths. Skips unknown nodes and nodes without
+/// disks. The next `up` recreates these nodes, and `down` deletes the old disks.
 ///
 /// # Errors
-/// Another command works on the cluster, a node still runs, or its disks cannot be renamed.
+/// Fails if the cluster is locked, a node is still running, or a rename fails.
 pub async fn put_aside(layout: &Layout, lost: &[NodeName]) -> Result<Vec<PathBuf>, ClusterError> {
     let _cluster = layout.take_lock()?;
     let mut aside = Vec::new();
@@ -23,7 +24,7 @@ pub async fn put_aside(layout: &Layout, lost: &[NodeName]) -> Result<Vec<PathBuf
         machines::clean_up(&dir, node).await?;
         let free = |n: &u32| !dir.join(format!("lost-disks-{n}")).exists();
         let to = dir.join(format!("lost-disks-{}", (1..).find(free).unwrap_or(u32::MAX)));
-        fs::rename(&disks, &to).map_err(ClusterError::file("put aside", &disks))?;
+        fs::rename(&disks, &to).map_err(ClusterError::file("rename", &disks))?;
         aside.push(to);
     }
     Ok(aside)

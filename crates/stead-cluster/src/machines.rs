@@ -1,7 +1,6 @@
-//! Machines of a cluster on this host: starts, stops, kills and deletes them.
+//! Starts, stops, kills and deletes a cluster's machines on this host.
 //!
-//! Owns the actions on a machine's supervisor and files. Does not own when or why they happen (`plan`), or what runs in
-//! the machine.
+//! This module acts on a machine's supervisor and files. The plan decides when and why that happens.
 
 pub(crate) mod save_state;
 pub(crate) mod state_disk;
@@ -18,9 +17,9 @@ use stead_files::Lock;
 use stead_machine::{MachineSpec, TeardownError, backend::Extent, supervise};
 use stead_model::{NodeName, NodeSpec, agent::StopRequest};
 
-/// Time limit for a node to stop its services.
+/// How long a node may take to stop its services.
 const STOP_SECONDS: u32 = stead_model::engine::LONGEST_STOP_SECONDS;
-/// Time limit for a machine to stop.
+/// How long a machine may take to stop.
 const STOP_PATIENCE: Duration = Duration::from_secs(STOP_SECONDS as u64 + 5);
 
 fn machine<E: std::error::Error + Send + Sync + 'static>(
@@ -31,10 +30,7 @@ fn machine<E: std::error::Error + Send + Sync + 'static>(
     move |e| ClusterError::Machine { action, node, source: Box::new(e) }
 }
 
-/// Starts a machine with this spec; returns when its supervisor runs.
-///
-/// # Errors
-/// Its files cannot be written, or the supervisor does not start.
+/// Starts a machine with this node spec. Returns once its supervisor is running.
 pub(crate) async fn start(exe: PathBuf, spec: MachineSpec, node: &NodeSpec) -> Result<(), ClusterError> {
     files::private_dir(&spec.spec_dir)?;
     if !spec.disks.is_empty() {
@@ -49,18 +45,15 @@ pub(crate) async fn start(exe: PathBuf, spec: MachineSpec, node: &NodeSpec) -> R
     renamed.map_or(Ok(()), |old| fs::remove_file(&old).map_err(ClusterError::file("remove", old)))
 }
 
-/// Stops a machine: its agent, if there is one, ends the services in order; what is left after the deadline is killed.
-/// Does nothing to a machine that does not run.
-///
-/// # Errors
-/// It still runs.
+/// Stops a machine. The agent, if given, stops the services in order; anything still running after the deadline is
+/// killed. Does nothing if the machine is not running.
 pub(crate) async fn stop(dir: &Path, node: &NodeName, agent: Option<&Client>) -> Result<(), ClusterError> {
     if let Some(agent) = agent
         && supervise::observe(dir).is_some()
     {
-        // Recorded before the agent is asked: a machine that is told to end does not crash.
+        // Record the intent before calling the agent, so that the exit is not reported as a crash.
         supervise::announce_end(dir).map_err(machine("stop", node))?;
-        // If the agent does not answer, the supervisor's signal ends the machine.
+        // If the agent does not respond, the supervisor stops the machine with a signal.
         let _ = agent.shutdown(&StopRequest { deadline_s: STOP_SECONDS }).await;
     }
     let dir = dir.to_owned();
@@ -69,19 +62,14 @@ pub(crate) async fn stop(dir: &Path, node: &NodeName, agent: Option<&Client>) ->
         .map_err(machine("stop", node))
 }
 
-/// Kills a machine. Does nothing to a machine that does not run.
-///
-/// # Errors
-/// It still runs.
+/// Kills a machine. Does nothing if the machine is not running.
 pub(crate) async fn kill(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
     let dir = dir.to_owned();
     blocking("kill a machine", move || supervise::kill(&dir)).await?.map_err(machine("kill", node))
 }
 
-/// Kills the machines of these nodes, which [`clean_up_all`] has to follow. The answers are in the order of the nodes.
-///
-/// # Errors
-/// The task failed.
+/// Kills the machines of these nodes and returns one result per node, in order. The caller must call [`clean_up_all`]
+/// afterwards.
 pub(crate) async fn kill_all(
     layout: &Layout,
     nodes: &[NodeName],
@@ -91,10 +79,7 @@ pub(crate) async fn kill_all(
     Ok(killed.into_iter().zip(nodes).map(|(result, node)| result.map_err(machine("kill", node))).collect())
 }
 
-/// Ends the machines that an interrupted command had begun to end.
-///
-/// # Errors
-/// One does not end.
+/// Finishes stopping the machines that an interrupted command began to stop.
 pub(crate) async fn finish_ends(layout: &Layout) -> Result<(), ClusterError> {
     let nodes = layout.existing_nodes()?;
     let ends = nodes.iter().map(|node| async {
@@ -104,48 +89,37 @@ pub(crate) async fn finish_ends(layout: &Layout) -> Result<(), ClusterError> {
     ClusterError::all(join_all(ends).await.into_iter().filter_map(Result::err).collect())
 }
 
-/// Takes the lock of a stopped machine, so that no process can start it. `None` when it never had a directory.
-///
-/// # Errors
-/// It runs, or the lock cannot be opened.
+/// Takes the lock of a stopped machine so that no process can start it. Returns `None` if the machine has no directory,
+/// and fails if it is running.
 pub(crate) fn hold(dir: &Path, node: &NodeName) -> Result<Option<Lock>, ClusterError> {
     match files::try_lock(&dir.join("lock")) {
         Ok(Some(lock)) => Ok(Some(lock)),
         Ok(None) => Err(ClusterError::Machine {
             action: "stop",
             node: node.clone(),
-            source: Box::new(io::Error::other("it was started again")),
+            source: Box::new(io::Error::other("the machine was restarted in the meantime")),
         }),
         Err(ClusterError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e),
     }
 }
 
-/// Removes the remains of a killed supervisor from the host. The machine must not run.
-///
-/// # Errors
-/// Something cannot be removed.
+/// Removes the host resources that a killed supervisor left behind. The machine must not be running.
 pub(crate) async fn clean_up(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
     let Some(spec) = files::read_json::<MachineSpec>(&dir.join("machine.json")).unwrap_or_default() else {
         return Ok(());
     };
-    blocking("clean up after a machine", move || supervise::cleanup(&spec))
+    blocking("clean up a machine", move || supervise::cleanup(&spec))
         .await?
-        .map_err(machine("clean up after", node))
+        .map_err(machine("clean up", node))
 }
 
-/// As [`clean_up`], for all machines of a cluster.
-///
-/// # Errors
-/// Something cannot be removed.
+/// Like [`clean_up`], for all machines of a cluster.
 pub(crate) async fn clean_up_all(layout: &Layout, nodes: &[NodeName]) -> Result<(), ClusterError> {
     for_all(layout, nodes, supervise::cleanup_all).await
 }
 
-/// Removes all that the cluster of these machines keeps on other hosts, disks too. [`clean_up_all`] has gone before.
-///
-/// # Errors
-/// Something cannot be removed.
+/// Deletes everything that the cluster stores on remotes, including disks. Call [`clean_up_all`] first.
 pub(crate) async fn discard_all(layout: &Layout, nodes: &[NodeName]) -> Result<(), ClusterError> {
     for_all(layout, nodes, |specs| supervise::discard_all(specs, Extent::Cluster)).await
 }
@@ -160,15 +134,12 @@ async fn for_all(
     };
     let specs: Vec<MachineSpec> = nodes.iter().filter_map(read).collect();
     let cluster = layout.cluster().clone();
-    blocking("clean up after machines", move || remove(&specs))
+    blocking("clean up machines", move || remove(&specs))
         .await?
         .map_err(|source| ClusterError::Remains { cluster, source })
 }
 
-/// Deletes the files of a stopped machine, including its disks.
-///
-/// # Errors
-/// It runs again, or something cannot be removed.
+/// Deletes the files of a stopped machine, including its disks. Fails if the machine is running.
 pub(crate) async fn delete(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
     let guard = hold(dir, node)?;
     clean_up(dir, node).await?;

@@ -1,4 +1,4 @@
-//! The manifests that a cluster file names, as texts for the engine.
+//! Reads and validates the Kubernetes manifests that a cluster file refers to.
 
 use crate::ClusterError;
 use serde_json::Value;
@@ -6,17 +6,17 @@ use std::{collections::BTreeMap, fs, path::Path};
 use stead_files::input;
 use stead_model::ClusterSpec;
 
-/// Endings of files that a folder is searched for.
+/// Extensions of the files that are read from a manifest directory.
 const ENDINGS: [&str; 3] = ["yaml", "yml", "json"];
-/// Limit on all of them together: they travel in the node spec, which has its own limit, and grow there as JSON.
+/// Limit on the total size of all manifests. They are embedded as JSON in the node spec, which has its own size limit.
 const MAX_BYTES: usize = 2 << 20;
-/// Limit on nesting. Schemas of custom resources reach about 40 levels.
+/// Limit on nesting depth. Custom resource schemas reach about 40 levels.
 const MAX_DEPTH: usize = 128;
 
-/// Reads the manifests of a cluster. Their names keep the order of the cluster file, and that of the names in a folder.
+/// Reads a cluster's manifests. The returned keys sort in cluster file order, and by file name within a directory.
 ///
 /// # Errors
-/// [`ClusterError::Refused`]: one cannot be read, is not text, or a folder has none.
+/// Fails if a manifest is unreadable or invalid, or if a directory contains none.
 pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<String, String>, ClusterError> {
     let mut found = BTreeMap::new();
     let mut bytes = 0;
@@ -33,18 +33,18 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
             files = entries.into_iter().map(|e| e.path()).filter(named).collect();
             files.sort();
             if files.is_empty() {
-                return Err(refused(format!("the folder has no files *.{}", ENDINGS.join(", *."))));
+                return Err(refused(format!("the directory contains no *.{} files", ENDINGS.join(", *."))));
             }
         }
         for file in files {
             if !file.metadata().map_err(|e| refused(e.to_string()))?.is_file() {
-                return Err(refused("is not a file".to_owned()));
+                return Err(refused("not a regular file".to_owned()));
             }
             let text = input::read_text(&file, MAX_BYTES as u64).map_err(|e| refused(e.to_string()))?;
             bytes += text.len();
             if bytes > MAX_BYTES {
                 return Err(refused(format!(
-                    "all manifests together are larger than {} MiB",
+                    "the total size of all manifests exceeds {} MiB",
                     MAX_BYTES >> 20
                 )));
             }
@@ -57,11 +57,12 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
     Ok(found)
 }
 
-/// Whether a text consists of resources. What kubectl reads must pass, so only what it certainly refuses is refused.
+/// Checks that every YAML document is a Kubernetes resource. Only rejects input that kubectl would certainly reject
+/// too.
 fn check(text: &str) -> Result<(), String> {
     let options = serde_saphyr::options! {
         duplicate_keys: serde_saphyr::options::DuplicateKeyPolicy::LastWins,
-        // Counts are bounded by the size of the text. Nesting is not, and would overflow the stack.
+        // The size limit already bounds these counts, but not the depth, which could overflow the stack.
         budget: serde_saphyr::budget! {
             max_depth: MAX_DEPTH,
             max_documents: MAX_BYTES,
@@ -73,7 +74,7 @@ fn check(text: &str) -> Result<(), String> {
         .map_err(|e| e.without_snippet().to_string())?;
     let has = |d: &Value, key: &str| d[key].is_string();
     match documents.iter().position(|d| !(d.is_null() || has(d, "apiVersion") && has(d, "kind"))) {
-        Some(at) => Err(format!("document {} is no resource: it has no apiVersion or no kind", at + 1)),
+        Some(at) => Err(format!("document {} is not a Kubernetes resource: apiVersion or kind is missing", at + 1)),
         None => Ok(()),
     }
 }
@@ -100,7 +101,7 @@ mod tests {
         }
         assert!(check(&format!("{good}---\na: [\n")).unwrap_err().contains("line "));
         assert!(
-            check(&format!("{good}---\nname: a\n")).unwrap_err().starts_with("document 2 is no resource")
+            check(&format!("{good}---\nname: a\n")).unwrap_err().starts_with("document 2 is not a Kubernetes resource")
         );
     }
 
@@ -122,7 +123,7 @@ mod tests {
         let all = of("apps").unwrap();
         assert_eq!(all.keys().collect::<Vec<_>>(), ["00-net.yaml", "01-a.json", "01-b.yaml"]);
         assert_eq!(all["01-b.yaml"], resource("apps/b.yaml"));
-        for (path, why) in [("missing.yaml", "No such file"), ("none", "has no files *.yaml")] {
+        for (path, why) in [("missing.yaml", "No such file"), ("none", "contains no *.yaml")] {
             let said = of(path).unwrap_err().to_string();
             assert!(said.starts_with(&format!("manifests {path}: ")) && said.contains(why), "{said}");
         }

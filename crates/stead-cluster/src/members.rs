@@ -1,7 +1,8 @@
-//! Members of the engine's cluster, through the agents: joining, restoring, removing, waiting until they are online.
+//! Joins, restores and removes members of the engine's cluster through the nodes' agents, and waits for them to come
+//! online.
 //!
-//! Owns how each of these works with given members. Does not choose the members: the plan does. A member that turns out
-//! to be unusable is a [`Setback::Moved`], and the plan is made again.
+//! The plan chooses which member handles each request. If that member turns out to be unusable, the step returns
+//! [`StepError::Stale`] and the cluster is replanned.
 
 pub(crate) mod records;
 
@@ -31,44 +32,43 @@ use stead_model::{
     },
 };
 
-/// How often a node tries to join before `up` gives up.
+/// How many times a node tries to join before `up` fails.
 const JOIN_TRIES: u32 = 3;
-/// How often a member is asked to restore another: the database's leader may just be changing.
+/// How many times restoring a member is attempted. The database leader may be changing.
 const RESTORE_TRIES: u32 = 3;
-/// How long a member may be without a leader of the database: an election takes one to a few seconds.
+/// How long a member may be without a database leader. An election takes one to a few seconds.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(15);
-/// How long an agent on this host may take to answer.
+/// How long an agent on this host may take to respond.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
-/// How long after the last join all members may take to be online. A change of the database's leader, caused by joins
-/// and removals, takes a second or two; a missed first heartbeat takes ten.
+/// How long all members may take to come online after the last join. A leader change takes a second or two, and a
+/// missed first heartbeat takes ten.
 const STEADY_PATIENCE: Duration = Duration::from_secs(60);
-/// Pause between two looks at an engine.
 const POLL: Duration = Duration::from_millis(50);
 
-/// How a member leaves.
+/// How a member is taken out of service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Removal {
-    /// Its work is moved to others while it is restarted; it stays a member.
+    /// Move its workloads to other members for a restart, but keep it in the cluster.
     Drain,
-    /// Its work is moved to others, then it is removed.
+    /// Move its workloads to other members, then remove it.
     Evacuate,
-    /// It is removed as it is.
+    /// Remove it without moving anything.
     Force,
 }
 
-/// How a node joins.
+/// Options for joining a node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Joining<'a> {
     pub(crate) engine: EngineKind,
-    /// Its old membership is removed first.
+    /// Whether the node's old membership is removed first.
     pub(crate) anew: bool,
-    /// It only works in the cluster.
+    /// Whether the node is a Kubernetes worker.
     pub(crate) worker: bool,
-    /// What the plan lists as deleted.
+    /// The deletions that the plan lists.
     pub(crate) deletes: &'a [Deletion],
 }
 
-/// A node and a client of its agent.
+/// A node and a client for its agent.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Peer<'a> {
     pub(crate) machine: &'a MachineSpec,
@@ -81,13 +81,13 @@ impl<'a> Peer<'a> {
     }
 }
 
-/// Why a member cannot be gone through, if so: its machine has ended, its agent does not answer, or its engine is not
-/// online and does not become so.
+/// Returns the reason why a member cannot handle requests: its machine has stopped, its agent does not respond, or its
+/// engine stays offline.
 async fn useless(peer: Peer<'_>) -> Option<String> {
     let began = Instant::now();
     loop {
         if supervise::observe(&peer.machine.dir).is_none() {
-            return Some("its machine ended".into());
+            return Some("its machine has stopped".into());
         }
         let (why, patience) = match peer.agent.engine().await {
             Ok(e) if serves(e.state) => return None,
@@ -102,27 +102,27 @@ async fn useless(peer: Peer<'_>) -> Option<String> {
     }
 }
 
-/// Where the engine of a node answers, by the spec it was last given.
+/// Returns the address of a node's engine, according to its most recent spec.
 pub(crate) fn engine_address(spec_dir: &Path) -> Option<SocketAddr> {
     let spec: Option<NodeSpec> = files::read_json(&spec_dir.join("node.json")).unwrap_or_default();
     spec?.engine.map(|engine| engine.address)
 }
 
-/// Turns an error into a setback: either the member gone through is unusable, or the action itself failed.
+/// Classifies an error: the plan is stale if `through` has become unusable, and otherwise the step has failed.
 async fn setback(node: &NodeName, through: Peer<'_>, error: ClusterError) -> Setback {
     match useless(through).await {
-        Some(why) => Setback::Moved(format!("{node} cannot go through {}: {why}", through.name())),
+        Some(why) => Setback::Moved(format!("cannot manage {node} through {}: {why}", through.name())),
         None => Setback::Failed(error),
     }
 }
 
-/// Whether the engine has settled, according to this status.
+/// Returns whether the engine is either online or waiting for a join token.
 fn at_rest(s: &NodeStatus) -> bool {
     health::engine(s).is_some_and(|e| is_online(e) || e == EngineState::Waiting)
 }
 
-/// Waits until the engine of a node takes a token. A worker may have the state of a cluster that no longer exists: the token
-/// then replaces it.
+/// Waits until a node's engine settles, and returns whether it needs a join token. A worker may hold the state of a
+/// cluster that no longer exists; the token then replaces that state.
 async fn takes_token(watch: &Watch<'_>, how: Joining<'_>) -> Result<bool, ClusterError> {
     if how.worker {
         let rests = |s: &NodeStatus| at_rest(s) || health::engine(s) == Some(EngineState::Offline);
@@ -131,8 +131,8 @@ async fn takes_token(watch: &Watch<'_>, how: Joining<'_>) -> Result<bool, Cluste
     Ok(rest(watch).await? == EngineState::Waiting)
 }
 
-/// Waits until the engine of a node has settled, and returns its present state: the agent's last observation may be
-/// older than the effect of an interrupted command.
+/// Waits until a node's engine settles, then queries its current state. The agent's cached status may predate an
+/// interrupted command.
 async fn rest(watch: &Watch<'_>) -> Result<EngineState, ClusterError> {
     loop {
         watch.until("its engine", at_rest).await?;
@@ -145,24 +145,18 @@ async fn rest(watch: &Watch<'_>) -> Result<EngineState, ClusterError> {
     }
 }
 
-/// Waits until a member is online and all services of its node run.
-///
-/// # Errors
-/// They do not.
+/// Waits until a member is online and all services on its node are running.
 pub(crate) async fn well(watch: &Watch<'_>) -> Result<NodeStatus, ClusterError> {
     let well = |s: &NodeStatus| health::engine(s).is_some_and(is_online) && health::is_running(s);
-    watch.until("its engine to be online", well).await
+    watch.until("its engine to come online", well).await
 }
 
-/// Waits until a member is online. Others can then join through it, even while its node still starts services.
+/// Waits until a member is online. Other nodes can then join through it, even while its services are still starting.
 async fn online(watch: &Watch<'_>) -> Result<NodeStatus, ClusterError> {
-    watch.until("its engine to be online", |s| health::engine(s).is_some_and(is_online)).await
+    watch.until("its engine to come online", |s| health::engine(s).is_some_and(is_online)).await
 }
 
-/// Waits until a node that should be a member without joining is online.
-///
-/// # Errors
-/// [`Setback::Moved`] when it is no longer a member; otherwise it does not come online.
+/// Waits until an existing member is back online. Returns [`StepError::Stale`] if the node is no longer a member.
 pub(crate) async fn await_member(watch: &Watch<'_>) -> Result<NodeStatus, Setback> {
     if rest(watch).await? == EngineState::Waiting {
         return Err(Setback::Moved(format!("{} is no longer a member", watch.machine.name)));
@@ -170,18 +164,15 @@ pub(crate) async fn await_member(watch: &Watch<'_>) -> Result<NodeStatus, Setbac
     Ok(well(watch).await?)
 }
 
-/// Waits until a node that initialises the cluster is its first member, through which others can join.
-///
-/// # Errors
-/// It does not become one.
+/// Waits until the initialising node has created the cluster and can accept joins.
 pub(crate) async fn initialise(watch: &Watch<'_>) -> Result<NodeStatus, ClusterError> {
-    watch.until("its engine to be online", |s| health::engine(s).is_some_and(serves)).await
+    watch.until("its engine to come online", |s| health::engine(s).is_some_and(serves)).await
 }
 
-/// Makes a node join. Does nothing if it is already a member.
+/// Joins a node to the cluster, unless it is already a member.
 ///
 /// # Errors
-/// [`Setback::Moved`] when the member it goes through is unusable; otherwise three attempts to join failed.
+/// Returns [`StepError::Stale`] if `through` is unusable, and fails after three unsuccessful attempts.
 pub(crate) async fn join(
     watch: &Watch<'_>,
     through: Peer<'_>,
@@ -198,23 +189,25 @@ pub(crate) async fn join(
             if let Some(why) = useless(through).await {
                 return Err(Setback::Moved(format!("{name} cannot join through {}: {why}", through.name())));
             }
-            // A token works once: an interrupted join (the daemon died, the machine was rebooted) needs another, once
-            // the node has cleaned up.
+            // Tokens are single-use. After an interrupted join, such as a daemon crash or a reboot, the node cleans up
+            // and needs a new one.
             if attempt == JOIN_TRIES || matches!(error, ClusterError::WouldDelete { .. }) {
                 return Err(Setback::Failed(error));
             }
             if !takes_token(watch, how).await? {
                 break;
             }
-            events.warning(format!("{name}: {}; trying again", crate::error::chain(&error)));
+            events.warning(format!("{name}: {}; retrying", crate::error::chain(&error)));
             how.anew = true;
         }
     }
     Ok(online(watch).await?)
 }
 
-/// Joins with a new token. This node's engine is in no cluster, so an old membership of its name is obsolete: it is replaced
-/// when the plan says so, or when the member asked refuses a token otherwise. Never because that member cannot be reached.
+/// Makes one join attempt with a new token.
+///
+/// The node's engine is not in a cluster, so any existing membership with its name is obsolete. That membership is
+/// replaced if the plan says so or if the member refuses to issue a token, but never because the member is unreachable.
 async fn join_once(
     node: Peer<'_>,
     through: Peer<'_>,
@@ -234,7 +227,7 @@ async fn join_once(
         Some(token) => token,
         None => {
             protect_records(node, through, how, events).await?;
-            events.warning(format!("{name}: its old membership of {engine} is removed before it joins"));
+            events.warning(format!("{name}: removing its old {engine} membership before it rejoins"));
             asked.replaces = true;
             if engine.has_control_planes() {
                 let request = RemoveMemberRequest {
@@ -253,8 +246,8 @@ async fn join_once(
     Ok(())
 }
 
-/// Runs before an old membership is removed by force, which deletes the records of its instances and volumes. They are
-/// set aside if the node can recover its pool. Otherwise the plan must list them as deleted.
+/// Protects a member's instance and volume records, which a forced removal would delete. They are parked if the node
+/// can recover its pool; otherwise the plan must list them as deleted.
 async fn protect_records(
     node: Peer<'_>,
     through: Peer<'_>,
@@ -286,10 +279,7 @@ async fn protect_records(
     })
 }
 
-/// Refuses the removal of a member that is down and still has instances or custom volumes.
-///
-/// # Errors
-/// [`Setback::Moved`] when the member it goes through is unusable; [`ClusterError::DownWithData`].
+/// Fails with [`ClusterError::DownWithData`] if a member that is down still has instances or custom volumes.
 pub(crate) async fn require_empty(
     node: &NodeName,
     spec_dir: &Path,
@@ -308,7 +298,7 @@ pub(crate) async fn require_empty(
     Err(ClusterError::DownWithData { node: node.clone(), names: names.join(", ") }.into())
 }
 
-/// The token, or `None` if the member refuses one.
+/// Maps a refusal to issue a token to `None`.
 fn given(answer: Result<Token, ClientError>) -> Result<Option<Token>, ClientError> {
     match answer {
         Ok(token) => Ok(Some(token)),
@@ -317,22 +307,20 @@ fn given(answer: Result<Token, ClientError>) -> Result<Option<Token>, ClientErro
     }
 }
 
-/// Undoes the interrupted removal of a member; see [`crate::plan::Action::Readmit`]. If the member turns out to be
-/// removed, the step that waits for it notices.
-///
-/// # Errors
-/// [`Setback::Moved`] when the node it goes through is unusable; otherwise it refuses.
+/// Rolls back the interrupted removal of a member; see [`crate::plan::Action::Readmit`]. If the removal had already
+/// completed, the following wait step detects that.
 pub(crate) async fn readmit(watch: &Watch<'_>, through: Peer<'_>) -> Result<(), Setback> {
     let address = engine_address(&watch.machine.spec_dir);
     let request = RestoreMemberRequest { member: watch.machine.name.clone(), address };
     if through.name() == &watch.machine.name {
         if rest(watch).await? == EngineState::Waiting {
-            // It was removed, so there is nothing to restore.
+            // The member was already removed, so there is nothing to restore.
             return Ok(());
         }
         return Ok(watch.agent.restore_member(&request).await.map_err(ClusterError::from)?);
     }
-    // Its own agent may still be moving its work away, and waits for the end of that. If it does not answer, there is none.
+    // The node's own agent may still be evacuating it; this request waits for that to finish. If the agent is
+    // unreachable, no evacuation is running.
     let _ = watch.agent.restore_member(&request).await;
     for attempt in 1.. {
         let Err(e) = through.agent.restore_member(&request).await else { break };
@@ -344,11 +332,11 @@ pub(crate) async fn readmit(watch: &Watch<'_>, through: Peer<'_>) -> Result<(), 
     Ok(())
 }
 
-/// Has a member move its work to others and make its pools ready to go with it. One that does not answer is left to those that
-/// remove it.
+/// Makes a member move its workloads elsewhere and prepare its pools for removal. An unreachable member is skipped and
+/// left to the removal step.
 ///
 /// # Errors
-/// It has what cannot be moved, and nothing was stopped; or the engine refuses.
+/// Fails without stopping anything if a workload cannot be moved, or if the engine rejects the request.
 pub(crate) async fn empty(node: &NodeName, spec_dir: &Path, agent: &Client) -> Result<(), ClusterError> {
     let request = RemoveMemberRequest {
         member: node.clone(),
@@ -363,10 +351,7 @@ pub(crate) async fn empty(node: &NodeName, spec_dir: &Path, agent: &Client) -> R
     }
 }
 
-/// Removes a member, or only drains it.
-///
-/// # Errors
-/// [`Setback::Moved`] when the member it goes through is unusable; otherwise the engine refuses.
+/// Removes or drains a member. Returns [`StepError::Stale`] if `through` is unusable.
 pub(crate) async fn remove(
     node: &NodeName,
     spec_dir: &Path,
@@ -377,7 +362,7 @@ pub(crate) async fn remove(
         member: node.clone(),
         address: engine_address(spec_dir),
         force: how == Removal::Force,
-        // It does not run, but may have kept its state.
+        // A stopped member may still have its state.
         if_unused: true,
         stays: how == Removal::Drain,
     };
@@ -387,16 +372,18 @@ pub(crate) async fn remove(
     }
 }
 
-/// Waits until members of Incus or LXD forward requests to those that have just rebooted. A member that failed to reach
-/// another refuses such requests until its next heartbeat, although both are online. Gives up silently.
+/// Waits until Incus or LXD members can forward requests to members that have just rebooted. Returns silently on
+/// timeout.
+///
+/// A member that failed to reach a peer rejects such requests until its next heartbeat, even though both are online.
 pub(crate) async fn forwarding(peers: &[Peer<'_>], statuses: &[NodeStatus], engine: EngineKind) {
     /// Limits the number of requests in a large cluster.
     const MEMBERS: usize = 5;
-    /// Heartbeats come every ten seconds.
+    /// Three heartbeats, which are ten seconds apart.
     const HEARTBEATS: Duration = Duration::from_secs(30);
     let facts = engine.facts().filter(|_| state_disk::has_pools(engine));
     let Some(client) = facts.and_then(|facts| facts.client_token.first()) else { return };
-    // A node that has initialised or joined since its boot has engine events, and the engine has connected it.
+    // A node that initialised or joined since booting has engine events, and is already connected to its peers.
     let has_rebooted = |status: &&NodeStatus| {
         Duration::from_millis(status.uptime_ms) < HEARTBEATS * 2
             && !status.timeline.iter().any(|event| event.kind == EventKind::Engine)
@@ -416,11 +403,8 @@ pub(crate) async fn forwarding(peers: &[Peer<'_>], statuses: &[NodeStatus], engi
     let _ = tokio::time::timeout(HEARTBEATS, join_all(waits)).await;
 }
 
-/// Waits until all members report at once that they are online, each asked for its present state: `up` does not succeed
-/// while the database's leader changes, or with a status from before a removal.
-///
-/// # Errors
-/// A member is not online.
+/// Waits until all members report that they are online in the same round of queries. This keeps `up` from succeeding
+/// during a leader election or on a stale status.
 pub(crate) async fn steady(peers: &[Peer<'_>]) -> Result<(), ClusterError> {
     let deadline = Instant::now() + STEADY_PATIENCE;
     loop {
@@ -439,7 +423,7 @@ pub(crate) async fn steady(peers: &[Peer<'_>]) -> Result<(), ClusterError> {
         });
         let Some((machine, why)) = not_yet else { return Ok(()) };
         if Instant::now() > deadline {
-            return Err(failed(machine.into(), format!("was online and is no longer: {why}"), None, &[]));
+            return Err(failed(machine.into(), format!("went offline again: {why}"), None, &[]));
         }
         tokio::time::sleep(POLL).await;
     }

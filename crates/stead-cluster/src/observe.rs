@@ -1,4 +1,4 @@
-//! The observed state: from the state files, the locks, and the agents that answer.
+//! Collects a cluster's current state from its state files, locks and agents. Changes nothing.
 
 use crate::{
     ClusterError, Events, Layout, Record,
@@ -24,34 +24,32 @@ use stead_model::{
     node::AGENT_PORT,
 };
 
-/// How long an agent may take to answer.
+/// How long an agent may take to respond.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
-/// How many agents are asked at once: all of a large cluster would wait for each other, and for longer than the limit.
+/// How many agents are queried concurrently. Querying a whole large cluster at once would exceed the timeout.
 const LOOKS_AT_ONCE: usize = 50;
 
-/// How long an engine may be without a leader: an election takes one to a few seconds. After this, it has lost its
-/// quorum.
+/// How long an engine may be without a leader before it counts as having lost quorum. An election takes one to a few
+/// seconds.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(15);
-/// A leader of the engines' database that has lost its quorum keeps answering until it notices, after 3 s without the
-/// others (the election timeout of dqlite and cowsql).
+/// A database leader that has lost quorum keeps responding for 3 s, the election timeout of dqlite and cowsql.
 const STEP_DOWN_PATIENCE: Duration = Duration::from_secs(5);
-/// After this, what is waited for is reported.
+/// How long to wait before reporting that an engine has not settled.
 const REPORT_AFTER: Duration = Duration::from_secs(1);
-/// A machine that boots again has its links again after this.
+/// How long a rebooting machine needs to get its links back.
 const RELINK_PAUSE: Duration = Duration::from_millis(500);
-/// Pause between two looks at an engine that is not settled.
 const SETTLE_POLL: Duration = Duration::from_millis(50);
 
 /// The observed state of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Observed {
-    /// The network as last made; `None` when there is none.
+    /// The most recently applied network spec, if any.
     pub network: Option<HostNetworkSpec>,
-    /// Whether the network's supervisor runs.
+    /// Whether the network's supervisor is running.
     pub network_runs: bool,
-    /// Members of the engine's cluster, by the record.
+    /// The members of the engine's cluster, according to the record.
     pub members: BTreeSet<NodeName>,
-    /// Members whose removal was interrupted, with the node that drove it, by the record.
+    /// Members whose removal was interrupted, each with the node that was removing it.
     pub leaving: BTreeMap<NodeName, NodeName>,
     /// Every node that has a directory.
     pub nodes: BTreeMap<NodeName, ObservedNode>,
@@ -63,36 +61,34 @@ pub struct Observed {
 /// The observed state of one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ObservedNode {
-    /// Its supervisor's report, when it runs.
+    /// The supervisor's report, if the machine is running.
     pub running: Option<MachineState>,
-    /// The machine as last started.
+    /// The spec that the machine was last started with.
     pub machine: Option<MachineSpec>,
-    /// The node spec it last got.
+    /// The node spec that the machine was last started with.
     pub spec: Option<NodeSpec>,
-    /// Its agent's status, when it answers.
+    /// The agent's status, if it responded.
     pub status: Option<NodeStatus>,
-    /// It runs without its links to the cluster's network, which were removed by hand.
+    /// Whether the machine is running but its links to the cluster's network were removed manually.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unlinked: bool,
-    /// The error of an agent that speaks another version of the protocol.
+    /// The error message if the agent speaks an incompatible protocol version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub other_version: Option<String>,
-    /// Names of the files in its directory of disks.
+    /// File names in the node's `disks` directory.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disk_files: Vec<String>,
-    /// Whether its storage disk has been written to.
+    /// Whether the node's storage disk has been written to.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_pool: bool,
 }
 
-/// Clients of the running nodes' agents, which keep their connections.
+/// Clients for the agents of running nodes. Each keeps its connection open.
 pub type Agents = BTreeMap<NodeName, Client>;
 
-/// Observes everything of a cluster; also returns the agents, for further requests. `known` are asked through the connections
-/// that they have. Damaged state files of a node count as missing, so that it is made again. The record is not read.
+/// Observes a cluster and returns its state along with the agent clients. Clients in `known` are reused.
 ///
-/// # Errors
-/// The cluster's directory cannot be read.
+/// Damaged node state files count as missing, so that the node is recreated. This function does not read the record.
 pub async fn observe(
     layout: &Layout,
     operator: Option<&Identity>,
@@ -113,7 +109,7 @@ pub async fn observe(
         let agent = known.remove(name).or_else(|| node.agent(operator?, name, agents.values().next()));
         agents.extend(agent.map(|agent| (name.clone(), agent)));
     }
-    // The time limit of each begins with its turn.
+    // Each timeout starts when its query is sent.
     let looks = agents.values().map(|agent| tokio::time::timeout(LOOK_TIMEOUT, agent.status()));
     let looks: Vec<_> = stream::iter(looks).buffered(LOOKS_AT_ONCE).collect().await;
     for (name, look) in agents.keys().zip(looks) {
@@ -130,8 +126,8 @@ pub async fn observe(
     Ok((observed, agents))
 }
 
-/// Notes machines that run without their links. A machine that boots again has none for a moment: only what is twice without
-/// them counts.
+/// Marks machines that are running without their links. A rebooting machine has none for a moment, so two consecutive
+/// checks must agree.
 async fn note_unlinked(nodes: &mut BTreeMap<NodeName, ObservedNode>) -> Result<(), ClusterError> {
     let runs = |node: &ObservedNode| node.running.as_ref().is_some_and(|s| s.phase == MachinePhase::Running);
     let mut suspects: Vec<(NodeName, MachineSpec)> = nodes
@@ -146,9 +142,9 @@ async fn note_unlinked(nodes: &mut BTreeMap<NodeName, ObservedNode>) -> Result<(
         if look > 0 {
             tokio::time::sleep(RELINK_PAUSE).await;
         }
-        suspects = blocking("look at the links of machines", move || {
+        suspects = blocking("check the machines' links", move || {
             let machines: Vec<&MachineSpec> = suspects.iter().map(|(_, machine)| machine).collect();
-            // What cannot be looked at is not suspected.
+            // If the links cannot be inspected, assume that they exist.
             let linked = backend::linked(&machines).unwrap_or_else(|_| vec![true; machines.len()]);
             suspects.into_iter().zip(linked).filter(|(_, linked)| !linked).map(|(one, _)| one).collect()
         })
@@ -162,10 +158,7 @@ async fn note_unlinked(nodes: &mut BTreeMap<NodeName, ObservedNode>) -> Result<(
     Ok(())
 }
 
-/// Observes everything that plans need: with the record, and after engines have settled.
-///
-/// # Errors
-/// As [`observe`].
+/// Observes everything that planning needs, including the record. Waits for the engines to settle first.
 pub(crate) async fn settled(
     layout: &Layout,
     record: &Record,
@@ -190,7 +183,7 @@ pub(crate) async fn settled(
     Ok(observed)
 }
 
-/// The instances and custom volumes of all members, from the first online member.
+/// Reads the instances and custom volumes of all members through the first online member.
 async fn records(observed: &Observed, record: &Record, agents: &Agents) -> Option<Vec<Deletion>> {
     let is_online = |node: &&NodeName| {
         observed
@@ -204,7 +197,7 @@ async fn records(observed: &Observed, record: &Record, agents: &Agents) -> Optio
     Some(observed.members.iter().flat_map(|node| records.of(node, address(node))).collect())
 }
 
-/// Names of the files in a node's directory of disks, sorted.
+/// Returns the file names in a node's `disks` directory, sorted.
 pub(crate) fn disk_files(layout: &Layout, node: &NodeName) -> Vec<String> {
     let entries = std::fs::read_dir(layout.node(node).join("disks")).into_iter().flatten().flatten();
     let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
@@ -212,7 +205,7 @@ pub(crate) fn disk_files(layout: &Layout, node: &NodeName) -> Vec<String> {
     names
 }
 
-/// Whether a disk file exists and is more than one hole.
+/// Returns whether a sparse disk file exists and contains any data.
 fn has_data(file: &std::path::Path) -> bool {
     match std::fs::File::open(file) {
         Ok(file) => rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(0)) != Err(rustix::io::Errno::NXIO),
@@ -221,7 +214,7 @@ fn has_data(file: &std::path::Path) -> bool {
 }
 
 impl ObservedNode {
-    /// The state of a node as far as its files and its lock show it.
+    /// Reads a node's state from its files and lock, without contacting its agent.
     pub(crate) fn from_files(layout: &Layout, name: &NodeName) -> Self {
         let dir = layout.node(name);
         let mut node = Self {
@@ -236,21 +229,21 @@ impl ObservedNode {
             engine.filter(|engine| state_disk::has_pools(engine.kind)).and_then(|e| e.storage_disk.as_ref());
         node.has_pool = storage.is_some_and(|disk| has_data(&dir.join("disks").join(format!("{disk}.raw"))));
         if let Some(disk) = save_state::pending(layout, name) {
-            // The next command that changes the cluster finishes saving its state, and stops it.
+            // The next command that changes the cluster will finish saving the state and stop the node.
             node.running.iter_mut().for_each(|state| state.phase = MachinePhase::Stopping);
             node.machine.iter_mut().for_each(|machine| machine.disks.push(disk.clone()));
         }
         node
     }
-    /// Whether it was last started with a data disk. A saved cluster has no `machine.json`: there, a node whose only disk is
-    /// its pool has none.
+    /// Returns whether the node was last started with a data disk. A saved cluster has no `machine.json`, so there a
+    /// node whose only disk is its pool is assumed to have none.
     pub(crate) fn has_data_disk(&self) -> bool {
         match &self.machine {
             Some(machine) => state_disk::data_disk(machine).is_some(),
             None => !self.has_pool || self.disk_files.len() > 1,
         }
     }
-    /// Its disks, including those that the cluster file no longer has.
+    /// Returns the node's disks, including any that were removed from the cluster file.
     pub(crate) fn disks(&self, node: &NodeName) -> Vec<Deletion> {
         let attached =
             self.machine.iter().flat_map(|m| &m.disks).filter_map(|d| d.path.file_name()?.to_str());
@@ -261,22 +254,22 @@ impl ObservedNode {
         };
         files.into_iter().map(disk).collect()
     }
-    /// Whether it is shutting down or rebooting, or has been told to.
+    /// Returns whether the node is shutting down or rebooting, or has been asked to.
     pub fn is_stopping(&self) -> bool {
         self.status.as_ref().is_some_and(|s| s.phase == NodePhase::Stopping)
             || self.running.as_ref().is_some_and(|s| s.phase == MachinePhase::Stopping)
     }
-    /// Whether its machine runs, has its links, and is not known to be ending.
+    /// Returns whether the machine is running, has its links, and is not stopping.
     pub fn is_up(&self) -> bool {
         let stopping = self.status.as_ref().is_some_and(|s| s.phase == NodePhase::Stopping);
         let runs = |s: &MachineState| matches!(s.phase, MachinePhase::Starting | MachinePhase::Running);
         self.running.as_ref().is_some_and(runs) && !stopping && !self.unlinked
     }
-    /// State of its engine, when its agent answers.
+    /// Returns the engine's state, if the agent responded.
     pub fn engine(&self) -> Option<EngineState> {
         Some(self.status.as_ref()?.engine.as_ref()?.state)
     }
-    /// A client of its agent; `other` is one of another node of the cluster.
+    /// Creates a client for the node's agent, sharing the configuration of `other` if given.
     fn agent(&self, operator: &Identity, name: &NodeName, other: Option<&Client>) -> Option<Client> {
         let address = agent_address(self.spec.as_ref()?)?;
         match other {
@@ -286,8 +279,8 @@ impl ObservedNode {
     }
 }
 
-/// Waits until the engines of running nodes have finished what an interrupted command began, so that a plan builds on
-/// real members. Asks each engine for its present state. `members`: the known members of the engine's cluster.
+/// Waits until the engines of running nodes have finished any operation that an interrupted command started, so that
+/// the plan is based on the actual membership. `members` are the recorded members.
 async fn settle_engines(
     observed: &mut Observed,
     members: &BTreeSet<NodeName>,
@@ -296,7 +289,7 @@ async fn settle_engines(
 ) {
     let one_is_gone = members.iter().any(|m| !observed.nodes.get(m).is_some_and(ObservedNode::is_up));
     let online_patience = if one_is_gone { STEP_DOWN_PATIENCE } else { Duration::ZERO };
-    // Routers and testers beside members have no engine.
+    // Routers and testers have no engine.
     let has_engine = |name: &NodeName| {
         observed.nodes.get(name).and_then(|n| n.spec.as_ref()).is_none_or(|spec| spec.engine.is_some())
     };
@@ -308,7 +301,7 @@ async fn settle_engines(
         let (began, mut reported) = (Instant::now(), false);
         loop {
             let engine = match agent.engine().await {
-                // Its version will not change later.
+                // Retrying cannot fix a version mismatch.
                 Err(e) if e.is_version() => return None,
                 engine => engine.ok(),
             };
@@ -324,7 +317,7 @@ async fn settle_engines(
             }
             if !reported && began.elapsed() > REPORT_AFTER {
                 reported = true;
-                events.node(name, "engine", "waiting until it has settled");
+                events.node(name, "engine", "waiting for the engine to settle");
             }
             tokio::time::sleep(SETTLE_POLL).await;
         }
@@ -337,7 +330,7 @@ async fn settle_engines(
     }
 }
 
-/// Address of the agent of a node with this spec: the node's first address.
+/// Returns the address of a node's agent, which listens on the node's first address.
 pub fn agent_address(spec: &NodeSpec) -> Option<SocketAddr> {
     let address = spec.network.interfaces.iter().find_map(|i| i.addresses.first())?.addr();
     Some(SocketAddr::new(address, spec.agent.as_ref().map_or(AGENT_PORT, |a| a.listen.port())))

@@ -1,12 +1,12 @@
-//! Packs a stopped cluster into one file: record, certificates, disks, files that the cluster file names, and images.
+//! Saves a stopped cluster as one archive, and loads it again.
 //!
-//! The file is a tar, compressed with zstd, with sparse disks:
+//! The archive is a zstd-compressed tar with sparse disks:
 //! ```text
-//! cluster.json  pki/  nodes/<node>/{spec,disks}/  backup.tar     as in the cluster's directory
-//! files/                                                         what the cluster file names, from its folder
-//! blobs/sha256/  images/                                         a store with its images
+//! cluster.json  pki/  nodes/<node>/{spec,disks}/  backup.tar     copied from the cluster's directory
+//! files/                                                         files that the cluster file refers to
+//! blobs/sha256/  images/                                         an image store with the cluster's images
 //! ```
-//! Unpacking it makes a stopped cluster, which `up` starts.
+//! Unpacking it creates a stopped cluster, which `up` can start.
 
 mod scan;
 
@@ -28,17 +28,17 @@ use stead_model::{ClusterName, Digest, ImageName};
 use stead_os::Program;
 use tempfile::{NamedTempFile, TempDir};
 
-/// Limit for tar and cp: disks may be large.
+/// Timeout for tar and cp. Disks can be very large.
 const PATIENCE: Duration = Duration::from_secs(24 * 3600);
-/// Begins the names of what is there only while a cluster is packed or unpacked.
+/// Prefix of the temporary files and directories used while packing or unpacking.
 const SCRATCH: &str = ".parcel-";
-/// The folder of the files that the cluster file names.
+/// The archive directory for files that the cluster file refers to.
 const FILES: &str = "files";
 
-/// Packs a stopped cluster into a new file. Returns the file's size in bytes.
+/// Packs a stopped cluster into a new file. Returns the file size in bytes.
 ///
 /// # Errors
-/// The cluster runs, the file exists, or the cluster file names files outside its folder.
+/// Fails if the cluster is running, the file exists, or the cluster file refers to files outside its own directory.
 pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64, ClusterError> {
     let layout = host.layout(cluster);
     let _lock = layout.take_lock()?;
@@ -46,17 +46,18 @@ pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
     record.check_whole()?;
     if let Some(remote) = &record.spec.machine.remote {
         return Err(ClusterError::Refused(format!(
-            "the disks of cluster {cluster} are volumes of {remote}: export them there"
+            "the disks of cluster {cluster} are volumes on remote {remote}; export them there"
         )));
     }
     let nodes = layout.existing_nodes()?;
     if nodes.iter().any(|node| supervise::observe(&layout.node(node)).is_some()) {
         return Err(ClusterError::Refused(format!(
-            "cluster {cluster} runs, and its disks change: `stead down {cluster} --keep-disks` stops it, and `stead up` brings it back"
+            "cluster {cluster} is running, so its disks are not consistent; stop it with `stead down \
+             {cluster} --keep-disks` and restart it later with `stead up`"
         )));
     }
     if file.exists() {
-        return Err(ClusterError::Refused(format!("{} exists already", file.display())));
+        return Err(ClusterError::Refused(format!("{} already exists", file.display())));
     }
     let store = host.own_image(&record.image)?;
     let mut images: BTreeMap<ImageName, Digest> = BTreeMap::new();
@@ -71,7 +72,7 @@ pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
     blocking("pack the cluster", move || write(&layout, &record, &store, &images, &named, &file)).await?
 }
 
-/// Files that the cluster file names. They must be in its folder.
+/// Returns the files that the cluster file refers to. They must be inside the cluster file's directory.
 fn named_files(record: &Record) -> Result<Vec<PathBuf>, ClusterError> {
     let named = record.spec.files().into_iter().map(|(key, path)| {
         let plain = Path::new(&path)
@@ -80,7 +81,7 @@ fn named_files(record: &Record) -> Result<Vec<PathBuf>, ClusterError> {
         match plain {
             true => Ok(PathBuf::from(path)),
             false => Err(ClusterError::Refused(format!(
-                "{key}: {path} is not in the folder of the cluster file, so it cannot be packed with it"
+                "{key}: {path} is outside the cluster file's directory and cannot be saved with the cluster"
             ))),
         }
     });
@@ -92,7 +93,7 @@ fn command(action: &'static str, path: &Path, program: &Program) -> Result<(), C
     program.run().map(drop).map_err(failed)
 }
 
-/// tar, with the compressor that it runs.
+/// Returns a tar command, after checking that zstd is installed.
 fn tar(action: &'static str, path: &Path) -> Result<Program, ClusterError> {
     command(action, path, &Program::new("zstd").package("zstd").arg("--version"))?;
     Ok(Program::new("tar").package("tar").arg("--zstd"))
@@ -111,9 +112,9 @@ fn write(
     files::private_dir(&own)?;
     if !named.is_empty() {
         let copy = Program::new("cp").args(["--archive", "-H", "--parents", "--"]).args(named).arg(&own);
-        command("copy the files of", &record.base_dir, &copy.directory(&record.base_dir).timeout(PATIENCE))?;
+        command("copy files from", &record.base_dir, &copy.directory(&record.base_dir).timeout(PATIENCE))?;
     }
-    // Names in the store may have moved on to newer images.
+    // Write the digests explicitly, because the names in the store may now refer to newer images.
     let names = scratch.path().join("images");
     files::private_dir(&names)?;
     let mut blobs: Vec<String> = Vec::new();
@@ -126,7 +127,7 @@ fn write(
     }
     blobs.sort();
     blobs.dedup();
-    let part = Part::beside(file).map_err(ClusterError::file("make", file))?;
+    let part = Part::beside(file).map_err(ClusterError::file("create", file))?;
     let of_nodes = layout
         .existing_nodes()?
         .into_iter()
@@ -145,33 +146,35 @@ fn write(
         .arg("--directory")
         .arg(store.dir())
         .args(blobs.iter().map(|blob| format!("blobs/sha256/{blob}")));
-    // "File changed as we read it": another store has linked a blob meanwhile. Nothing here changes its content.
+    // tar exits 1 with "file changed as we read it" if another store hard-links a blob meanwhile. The content is
+    // unchanged.
     command("write", file, &tar.accept(1).timeout(PATIENCE))?;
     part.name(file).map_err(ClusterError::file("write", file))
 }
 
-/// A folder to work in, in one whose lock the caller holds. Those of killed runs are removed.
+/// Creates a temporary directory in `parent` and removes any that killed runs left. The caller must hold the lock for
+/// `parent`.
 fn scratch(parent: &Path) -> Result<TempDir, ClusterError> {
     for entry in fs::read_dir(parent).map_err(ClusterError::file("read", parent))?.flatten() {
         if entry.file_name().as_bytes().starts_with(SCRATCH.as_bytes()) {
-            // Its tar may still be writing; then the next run removes it.
+            // A leftover tar process may still be writing here. If so, the next run removes the directory.
             let _ = fs::remove_dir_all(entry.path());
         }
     }
     let made = tempfile::Builder::new().prefix(SCRATCH).tempdir_in(parent);
-    made.map_err(ClusterError::file("make a folder in", parent))
+    made.map_err(ClusterError::file("create a directory in", parent))
 }
 
-/// The path by which a child process opens a file of this process.
+/// Returns a path that lets a child process open one of this process's files.
 fn descriptor_path(file: &fs::File) -> PathBuf {
     format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
 }
 
-/// A file that is being written, for its owner only: a cluster's keys are in it.
+/// An archive that is still being written. It has mode 0600 because it contains the cluster's keys.
 enum Part {
-    /// It is gone with this process.
+    /// An `O_TMPFILE` file, which disappears when this process exits.
     Nameless(fs::File),
-    /// On a filesystem that cannot do that, such as NFS.
+    /// A fallback for filesystems without `O_TMPFILE`, such as NFS.
     Hidden(NamedTempFile),
 }
 
@@ -184,7 +187,7 @@ impl Part {
         }
     }
 
-    /// By which another program writes to it.
+    /// Returns the path that tar writes to.
     fn path(&self) -> PathBuf {
         match self {
             Self::Nameless(file) => descriptor_path(file),
@@ -192,7 +195,7 @@ impl Part {
         }
     }
 
-    /// Gives it its name, when it is on disk; its size in bytes. A link never replaces a file, even if one has appeared meanwhile.
+    /// Syncs the file, links it as `name`, and returns its size in bytes. Never replaces an existing file.
     fn name(self, name: &Path) -> io::Result<u64> {
         let file = fs::File::open(self.path())?;
         file.sync_all()?;
@@ -201,10 +204,10 @@ impl Part {
     }
 }
 
-/// Unpacks a file of [`pack`] into a stopped cluster. Returns the request that starts it.
+/// Unpacks an archive written by [`pack`] into a stopped cluster, and returns the request that starts it.
 ///
 /// # Errors
-/// The host has a cluster of this name, or the file was not made by [`pack`].
+/// Fails if the archive is invalid or a cluster with the same name exists.
 pub async fn unpack(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     let (host, file) = (host.clone(), file.to_owned());
     blocking("unpack the cluster", move || read(&host, &file)).await?
@@ -226,14 +229,14 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     let mut tar = tar("unpack", file)?.args(["--extract", "--preserve-permissions"]);
     tar = tar.args(["--no-same-owner", "--file"]).arg(archive).arg("--directory").arg(scratch.path());
     command("unpack", file, &tar.timeout(PATIENCE))?;
-    // tar has given it those of the parcel's own `.`.
+    // tar replaced the directory's mode with that of the archive's `.` entry.
     fs::set_permissions(scratch.path(), fs::Permissions::from_mode(0o700))
         .map_err(ClusterError::file("unpack", file))?;
     if let Some(odd) = foreign(scratch.path(), Path::new("")).map_err(ClusterError::file("read", file))? {
         return Err(invalid(&scan::ScanError::Entry(odd).to_string()));
     }
     let record: Option<Record> = match files::read_json(&scratch.path().join("cluster.json")) {
-        // The hint of this error would delete a cluster on this host.
+        // The hint for `Damaged` refers to state on this host and would be misleading here.
         Err(ClusterError::Damaged { why, .. }) => return Err(invalid(&format!("cluster.json: {why}"))),
         record => record?,
     };
@@ -244,14 +247,15 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     if layout.dir().exists() {
         let name = &record.spec.name;
         return Err(ClusterError::Refused(format!(
-            "cluster {name} already exists on this host: stop it with `stead down {name} --keep-disks`, and use another `--state-dir` for the saved one"
+            "cluster {name} already exists on this host; stop it with `stead down {name} --keep-disks` and \
+             load the saved cluster into another `--state-dir`"
         )));
     }
     take_images(host, &mut record, scratch.path())?;
     record.base_dir = layout.dir().join(FILES);
     record.stopped = false;
     files::write_json(&scratch.path().join("cluster.json"), &record)?;
-    // The images are in the host's store now.
+    // Remove the images, which are now in the host's store.
     for folder in fs::read_dir(scratch.path()).map_err(ClusterError::file("read", scratch.path()))?.flatten()
     {
         let name = folder.file_name();
@@ -262,13 +266,15 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
         }
     }
     let dir = layout.dir();
-    // The cluster appears whole, or not at all.
-    fs::rename(scratch.path(), &dir).map_err(ClusterError::file("make", &dir))?;
+    // The rename makes the cluster appear atomically.
+    fs::rename(scratch.path(), &dir).map_err(ClusterError::file("create", &dir))?;
     Ok(UpRequest { spec: record.spec, base_dir: record.base_dir })
 }
 
-/// The first thing below a folder of an unpacked parcel that [`write`] does not put there. Whatever is a link there, or a file of a
-/// supervisor's, would have root write and delete wherever it says. Only the user's own files may be anything.
+/// Returns the first unpacked entry that [`write`] would not have archived.
+///
+/// A symlink or a supervisor's state file could make root write or delete arbitrary paths. Only the contents of
+/// `files/` are unrestricted.
 fn foreign(top: &Path, folder: &Path) -> io::Result<Option<PathBuf>> {
     for entry in fs::read_dir(top.join(folder))? {
         let entry = entry?;
@@ -292,7 +298,8 @@ fn foreign(top: &Path, folder: &Path) -> io::Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// Moves the images into the host's store. Names that other images have there are replaced by new ones.
+/// Imports the archive's images into the host's store. An image is renamed if its name already refers to a different
+/// image.
 fn take_images(host: &Host, record: &mut Record, parcel: &Path) -> Result<(), ClusterError> {
     let (store, brought) = (host.store()?, Store::open(parcel)?);
     if let Some((_, newer)) = brought.newer_images()?.pop() {

@@ -1,6 +1,7 @@
-//! Single nodes of a cluster are switched off and on, as machines in a rack are.
+//! Powers individual nodes off and on: `stead stop`, `start` and `reset`.
 //!
-//! A node comes back as it was last started: nothing is planned, and its engine is not asked. `up` starts stopped nodes, too.
+//! A node restarts with the configuration it last had. No plan is made and the engine is not involved. `up` also starts
+//! stopped nodes.
 
 pub mod losses;
 
@@ -20,23 +21,23 @@ use stead_machine::{
 };
 use stead_model::{ClusterName, NodeName, NodeSpec};
 
-/// What is done to nodes.
+/// A power operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Power {
-    /// They stop, and keep their disks.
+    /// Stop the nodes and keep their disks.
     Off(StopHow),
-    /// Those that are stopped start.
+    /// Start the nodes that are stopped.
     On,
-    /// They are killed and start again.
+    /// Kill the nodes and start them again.
     Reset,
-    /// They stop cleanly and start again.
+    /// Stop the nodes cleanly and start them again.
     Restart,
 }
 
-/// Switches nodes, all at the same time; returns when they have stopped, or their services run.
+/// Applies a power operation to nodes in parallel. Returns once they have stopped or their services are running.
 ///
 /// # Errors
-/// There is no such node, or the cluster is not up: nothing is done then. Otherwise the failure of each node.
+/// Fails without changes if a node does not exist or the cluster is not up. Otherwise reports each node's failure.
 pub async fn switch(
     host: &Host,
     cluster: &ClusterName,
@@ -62,21 +63,19 @@ pub async fn switch(
     ClusterError::all(join_all(switched).await.into_iter().filter_map(Result::err).collect())
 }
 
-/// Whether a reboot would lose state that [`Power::Restart`] keeps: the node must get its data disk first.
-///
-/// # Errors
-/// A newer Stead wrote the cluster's files.
+/// Returns whether the node must get its data disk before it reboots. A plain reboot would lose its state, and
+/// [`Power::Restart`] keeps it.
 pub fn needs_data_disk(host: &Host, cluster: &ClusterName, node: &NodeName) -> Result<bool, ClusterError> {
     let layout = host.layout(cluster);
     crate::formats::check_cluster(&layout)?;
     Ok(save_state::needed(&layout, node).is_some())
 }
 
-/// The files and the lock of a cluster whose network runs.
+/// Locks a cluster and checks that its network is up.
 fn running(host: &Host, cluster: &ClusterName) -> Result<(Layout, Lock), ClusterError> {
     if bare::is_one(host, cluster)? {
         return Err(ClusterError::Refused(format!(
-            "the nodes of {cluster} are bare machines: only they have their power switches"
+            "{cluster} is a bare-metal cluster; Stead cannot power its machines on or off"
         )));
     }
     let layout = host.layout(cluster);
@@ -99,7 +98,7 @@ async fn stop(layout: &Layout, node: &NodeName, how: StopHow, events: &Events) -
         },
         StopHow::Kill => machines::kill(&dir, node).await?,
     }
-    // A machine on a remote outlives a supervisor that was killed, or cut off.
+    // A machine on a remote keeps running if its supervisor was killed or disconnected.
     machines::clean_up(&dir, node).await?;
     events.node(node, "stopped", "");
     Ok(())
@@ -109,7 +108,7 @@ async fn start(host: &Host, layout: &Layout, node: &NodeName, events: &Events) -
     let machine: MachineSpec = remote::machine(layout, node)?;
     if supervise::observe(&machine.dir).and_then(|state| state.absence).is_some_and(|absence| absence.is_off)
     {
-        // Its supervisor still waits whether it only reboots.
+        // The machine is off, but its supervisor is still waiting to see whether it reboots.
         machines::stop(&machine.dir, node, None).await?;
     }
     if supervise::observe(&machine.dir).is_none() {
@@ -119,9 +118,9 @@ async fn start(host: &Host, layout: &Layout, node: &NodeName, events: &Events) -
         machines::start(host.exe.clone(), machine.clone(), &spec).await?;
     }
     let agent = remote::agent(layout, &identities::operator(layout)?, node)?;
-    // A member may wait for others that are stopped.
+    // A member's services may never settle while other members are stopped, so a responding engine is enough.
     let runs = |status: &_| health::runs(status) || health::engine_answers(status);
-    let status = Watch::new(&machine, &agent, events).until("its services to run", runs).await?;
+    let status = Watch::new(&machine, &agent, events).until("its services to start", runs).await?;
     events.node(node, "running", health::uptime(&status));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Preparations of `up` before it observes and plans: image, overlays, certificates, and the desired state.
+//! The first stage of `up`: resolves the image, builds overlays, loads certificates and computes the desired state.
 
 mod disks;
 
@@ -22,31 +22,31 @@ use stead_model::{
     ClusterSpec, Digest, NodeName, cluster::ResolvedNode, node::Interface, recipe::OverlaySource,
 };
 
-/// MTU of a network on a remote, unless its file names one: tunnels between the members take up to 70 bytes of the usual 1500. Incus
-/// takes the same for its own.
+/// Default MTU for a network on a remote. Tunnels between members use up to 70 of the usual 1500 bytes. Incus uses the
+/// same default.
 const TUNNELLED_MTU: u16 = 1400;
 
-/// A request for `up`.
+/// The arguments of `up`.
 #[derive(Debug, Clone)]
 pub struct UpRequest {
-    /// The cluster file.
+    /// The parsed cluster file.
     pub spec: ClusterSpec,
-    /// Directory that its relative paths are relative to.
+    /// The directory that relative paths in the cluster file are resolved against.
     pub base_dir: PathBuf,
 }
 
-/// Everything `up` needs. Preparing it only changes the image store's layer cache.
+/// Everything that `up` needs. Preparing it changes nothing except the image store's layer cache.
 pub(crate) struct Prepared {
     pub(crate) layout: Layout,
     pub(crate) record: Record,
     pub(crate) desired: Desired,
     pub(crate) pki: Pki,
-    /// The reason for the choice of the backend.
+    /// Why the backend was chosen.
     pub(crate) backend_why: String,
 }
 
 impl Prepared {
-    /// Desires all nodes but these as they were last started.
+    /// Pins all nodes except `these` to the configuration they were last started with.
     pub(crate) fn keep_others(&mut self, these: &[NodeName]) -> Result<(), ClusterError> {
         for node in self.desired.nodes.iter_mut().filter(|node| !these.contains(&node.machine.name)) {
             let name = node.machine.name.clone();
@@ -69,7 +69,7 @@ pub(crate) async fn prepare(
     let layout = host.layout(&spec.name);
     claim::check(&layout)?;
     let state_dir = host.state_dir.clone();
-    let facts = blocking("look at this host", move || stead_machine::backend::observe(&state_dir)).await?;
+    let facts = blocking("inspect this host", move || stead_machine::backend::observe(&state_dir)).await?;
     if !facts.ipv6 {
         leave_out_ipv6(&mut spec, events)?;
     }
@@ -81,7 +81,7 @@ pub(crate) async fn prepare(
     let engine = spec.engine_kind().unwrap_or(manifest.engine);
     if !engine.is_none() && engine != manifest.engine {
         return Err(ClusterError::Refused(format!(
-            "cluster {} asks for {engine}, but image {} has {}",
+            "cluster {} requires engine {engine}, but image {} contains {}",
             spec.name, spec.image, manifest.engine
         )));
     }
@@ -96,10 +96,10 @@ pub(crate) async fn prepare(
     let own = host.clone();
     let take = move || {
         let stores = digests.iter().map(|digest| own.own_image(digest)).collect::<Result<Vec<_>, _>>();
-        // There is one, with all of them in it.
+        // Every call returns the same store, which now contains all the images.
         stores.map(|mut stores| stores.swap_remove(0))
     };
-    let store = blocking("take the images", take).await??;
+    let store = blocking("copy the images", take).await??;
     let old = Record::load(&layout)?;
     if old.is_none() {
         refuse_orphans(&layout).await?;
@@ -109,7 +109,8 @@ pub(crate) async fn prepare(
         old.check_whole()?;
         if old.spec.machine.remote != spec.machine.remote {
             return Err(ClusterError::Refused(format!(
-                "machine.remote: the disks of cluster {0} do not move to other hosts; `stead down {0}` deletes them",
+                "machine.remote cannot change, because the disks of cluster {0} cannot be moved between \
+                 hosts; `stead down {0}` deletes the cluster and its disks",
                 spec.name
             )));
         }
@@ -144,7 +145,7 @@ pub(crate) async fn prepare(
     })?;
     compat::adapt(&mut desired, &record.spec, &store, images.values().chain([&manifest]))?;
     if let Some(hosting) = desired.nodes.first().and_then(|node| node.machine.hosting.as_ref()) {
-        let hint = "`stead fleet remotes` lists those there are, `stead fleet trust` adds one";
+        let hint = "list remotes with `stead fleet remotes`, or add one with `stead fleet trust`";
         hosting.check().map_err(|e| ClusterError::Refused(format!("machine.remote: {e}; {hint}")))?;
     }
     disks::check_pools(&layout, &record, &desired, events)?;
@@ -152,7 +153,7 @@ pub(crate) async fn prepare(
     Ok(Prepared { layout, record, desired, pki, backend_why: choice.why })
 }
 
-/// Refuses bonds and VLANs on namespace nodes if this host's kernel has none.
+/// Fails if namespace nodes use bonds or VLANs and the host kernel does not support them.
 async fn check_drivers(desired: &Desired) -> Result<(), ClusterError> {
     let made = |is: fn(&Interface) -> bool| {
         let mut shared = desired
@@ -166,46 +167,49 @@ async fn check_drivers(desired: &Desired) -> Result<(), ClusterError> {
     if bonds.is_none() && vlans.is_none() {
         return Ok(());
     }
-    let kernel = blocking("look at this host's kernel", stead_machine::network::drivers)
+    let kernel = blocking("inspect the host kernel", stead_machine::network::drivers)
         .await?
         .map_err(|e| ClusterError::Refused(e.to_string()))?;
     let lacks = [(bonds, kernel.bonds, "bonds"), (vlans, kernel.vlans, "VLAN interfaces (802.1Q)")];
     match lacks.into_iter().find_map(|(node, has, what)| node.filter(|_| !has).map(|node| (node, what))) {
         None => Ok(()),
         Some((node, what)) => Err(ClusterError::Refused(format!(
-            "node {node}: this host's kernel has no {what}; with `machine: {{backend: qemu}}` nodes have a kernel of their own"
+            "node {node}: the host kernel does not support {what}; use `machine: {{backend: qemu}}` to \
+             give nodes their own kernel"
         ))),
     }
 }
 
-/// A cluster whose directory was deleted while it ran would meet the new one in its network and cgroups.
+/// Fails if a cluster with this name is still running after its directory was deleted. It would share its network and
+/// cgroups with the new one.
 async fn refuse_orphans(layout: &Layout) -> Result<(), ClusterError> {
     let dir = layout.dir();
-    if blocking("look for machines", move || supervise::orphans(&dir)).await?.is_empty() {
+    if blocking("find orphaned machines", move || supervise::orphans(&dir)).await?.is_empty() {
         return Ok(());
     }
     let cluster = layout.cluster();
     Err(ClusterError::Refused(format!(
-        "machines of a cluster {cluster} still run, though their files were deleted: `stead down {cluster}` ends them"
+        "machines of cluster {cluster} are still running, although its files were deleted; stop them with \
+         `stead down {cluster}`"
     )))
 }
 
-/// On a kernel without IPv6, nodes have IPv4 only.
+/// Removes IPv6 from the cluster file, for a host kernel that does not support it.
 fn leave_out_ipv6(spec: &mut ClusterSpec, events: &Events) -> Result<(), ClusterError> {
     let had = spec.without_ipv6().map_err(|network| {
         ClusterError::Refused(format!(
-            "network {network} of cluster {} has only IPv6, which this host's kernel lacks: give it `ipv4`, or boot the host \
-             without ipv6.disable=1",
+            "network {network} of cluster {} is IPv6-only, but the host kernel has IPv6 disabled; add \
+             `ipv4` to the network, or boot the host without ipv6.disable=1",
             spec.name
         ))
     })?;
     if had {
-        events.warning("this host's kernel has no IPv6 (ipv6.disable=1): the cluster gets IPv4 only");
+        events.warning("the host kernel has IPv6 disabled (ipv6.disable=1), so the cluster will use IPv4 only");
     }
     Ok(())
 }
 
-/// Builds the boot overlays of all nodes, or finds them in the cache, each once, in parallel.
+/// Builds every distinct boot overlay in parallel, reusing cached layers. Returns each node's layers.
 pub(crate) async fn overlay_layers(
     store: &Store,
     record: &Record,
@@ -238,7 +242,7 @@ pub(crate) async fn overlay_layers(
     Ok(nodes.iter().map(|n| (n.name.clone(), of_node(n))).collect())
 }
 
-/// Packs the container images that the cluster file names, or finds them in the cache.
+/// Builds a layer with the container images that the cluster file lists, or reuses a cached one.
 async fn container_layer(
     store: &Store,
     record: &Record,

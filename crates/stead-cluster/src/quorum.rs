@@ -1,4 +1,4 @@
-//! Whether the engines of a cluster on this host are a majority, asked from inside the cluster's own network.
+//! Probes whether a local cluster's engine has quorum, from inside the cluster's network namespace.
 
 use crate::Record;
 use stead_agent::Client;
@@ -9,11 +9,10 @@ use stead_incus::{
 };
 use tokio::sync::oneshot;
 
-/// The engines' default for `cluster.max_voters`: with more nodes only the engine knows which of them vote.
+/// The engines' default for `cluster.max_voters`. In larger clusters, only the engine knows which members vote.
 const VOTERS: usize = 3;
 
-/// Asks the engine of every node whether it is there. `agent` is that of a node whose engine has been seen. Without one nothing is
-/// known.
+/// Probes the engine on every node. `agent` supplies the cluster certificate; without it the result is empty.
 pub(crate) async fn probe(record: &Record, netns: &str, agent: &Client) -> Probed {
     match known(record, agent).await {
         Some(known) => inside(netns.to_owned(), async move || known.probe().await).await.unwrap_or_default(),
@@ -21,12 +20,12 @@ pub(crate) async fn probe(record: &Record, netns: &str, agent: &Client) -> Probe
     }
 }
 
-/// The engine's members, each with how it answers. `None`: the namespace is gone.
+/// Contacts each member and returns how it responded, or `None` if the namespace no longer exists.
 pub(crate) async fn greet(known: Known, netns: &str) -> Option<Vec<(KnownMember, Contact)>> {
     inside(netns.to_owned(), async move || known.greet().await).await
 }
 
-/// The engine's members. `None`: the agent does not answer, or has not seen the engine.
+/// Returns the engine's members, or `None` if the agent is unreachable or does not know the cluster certificate yet.
 pub(crate) async fn known(record: &Record, agent: &Client) -> Option<Known> {
     Dialect::of(record.engine)?;
     let port = record.engine.facts()?.port;
@@ -45,7 +44,7 @@ pub(crate) async fn known(record: &Record, agent: &Client) -> Option<Known> {
     })
 }
 
-/// A thread that has entered a network namespace stays there: it is one of its own. `None`: the namespace is gone.
+/// Runs a future on a dedicated thread inside a network namespace. Returns `None` if the namespace no longer exists.
 async fn inside<T: Send + 'static>(
     netns: String,
     ask_members: impl AsyncFnOnce() -> T + Send + 'static,
@@ -54,7 +53,7 @@ async fn inside<T: Send + 'static>(
     let ask = move || {
         let runtime = stead_machine::netns::enter_thread(&netns)
             .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
-        // Nobody waits any more if the engine has answered meanwhile.
+        // The receiver is gone if the engine responded in the meantime.
         let _ = give.send(runtime.ok().map(|runtime| runtime.block_on(ask_members())));
     };
     std::thread::Builder::new().spawn(ask).ok()?;

@@ -1,4 +1,4 @@
-//! The record of a cluster: what it should be, and what commands must remember.
+//! The cluster record: the desired configuration, and the progress that commands must remember across runs.
 
 use crate::{ClusterError, Layout, files};
 use serde::{Deserialize, Serialize};
@@ -9,31 +9,32 @@ use std::{
 use stead_model::format::{Format, Stored};
 use stead_model::{ClusterSpec, Digest, EngineKind, NodeName};
 
-/// The record of a cluster. Written as `cluster.json` before anything is made.
+/// A cluster's record, stored as `cluster.json` before anything else is created.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Record {
-    /// Version of this format: 1.
+    /// The format version, currently 1.
     pub schema: u32,
-    /// The parsed cluster file; after `scale`, with the new number of nodes.
+    /// The parsed cluster file. `scale` updates its number of nodes.
     pub spec: ClusterSpec,
-    /// Directory that relative paths in the spec are relative to.
+    /// The directory that relative paths in `spec` are resolved against.
     pub base_dir: PathBuf,
-    /// Manifest of the image it was last brought up with.
+    /// The manifest digest of the image that the cluster was last brought up with.
     pub image: Digest,
-    /// The engine, from spec and image.
+    /// The engine, resolved from the spec and the image.
     pub engine: EngineKind,
-    /// Nodes that Stead has made members of the engine's cluster. Empty: the cluster was never formed.
+    /// The nodes that Stead has joined to the engine's cluster. Empty if the cluster has never been initialised.
     #[serde(default)]
     pub members: BTreeSet<NodeName>,
-    /// Members whose removal was begun, with the node it goes through. Empty unless a removal was interrupted.
+    /// Members whose removal has started, each with the node that is removing it. Entries only persist after an
+    /// interruption.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub leaving: BTreeMap<NodeName, NodeName>,
-    /// The backup that the cluster was returning to when the command was interrupted: some nodes may have the state of then,
-    /// others that of before.
+    /// The backup file of an interrupted restore. While this is set, some nodes may have the restored state and others
+    /// the old one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restoring: Option<PathBuf>,
-    /// Whether it was stopped on purpose: `up --all` does not start it.
+    /// Whether the cluster was stopped deliberately. `up --all` skips such clusters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
 }
@@ -43,41 +44,29 @@ impl Stored for Record {
 }
 
 impl Record {
-    /// Reads the record; `None` when there is no such cluster.
-    ///
-    /// # Errors
-    /// It cannot be read or is damaged.
+    /// Reads the record. Returns `None` if the cluster does not exist.
     pub fn load(layout: &Layout) -> Result<Option<Self>, ClusterError> {
         files::read_json(&layout.record())
     }
-    /// Reads the record of a cluster that must exist.
-    ///
-    /// # Errors
-    /// [`ClusterError::NoCluster`], or as [`Record::load`].
+    /// Reads the record, or fails with [`ClusterError::NoCluster`].
     pub fn require(layout: &Layout) -> Result<Self, ClusterError> {
         Self::load(layout)?.ok_or_else(|| ClusterError::NoCluster(layout.cluster().clone()))
     }
-    /// Nodes that were to leave and have not: members that the spec does not have any more, with files of their own.
+    /// Returns members that were removed from the spec but still have a directory.
     pub fn remaining(&self, layout: &Layout) -> Vec<NodeName> {
         let wanted = self.spec.node_names();
         let members = self.members.iter().filter(|m| !wanted.contains(m));
         members.filter(|m| layout.node(m).exists()).cloned().collect()
     }
-    /// Whether the cluster is one whole.
-    ///
-    /// # Errors
-    /// [`ClusterError::Refused`], with what to do.
+    /// Fails if a restore was interrupted.
     pub fn check_whole(&self) -> Result<(), ClusterError> {
         let Some(file) = &self.restoring else { return Ok(()) };
         let (cluster, file) = (&self.spec.name, file.display());
         Err(ClusterError::Refused(format!(
-            "the return of cluster {cluster} to a backup was interrupted, so its nodes may not belong together: finish it by `stead kubernetes restore {cluster} {file}`"
+            "the restore of cluster {cluster} was interrupted and its nodes may be inconsistent; finish it \
+             with `stead kubernetes restore {cluster} {file}`"
         )))
     }
-    /// Writes it.
-    ///
-    /// # Errors
-    /// As [`files::write`].
     pub fn save(&self, layout: &Layout) -> Result<(), ClusterError> {
         files::private_dir(&layout.dir())?;
         files::write_json(&layout.record(), self).map(|_| ())

@@ -1,4 +1,4 @@
-//! Access to one node of a cluster, for exec, logs, cp and reboot, and to addresses in its network.
+//! Connects to a cluster's nodes for `exec`, `logs`, `cp` and `reboot`, and to other addresses on its network.
 
 use crate::{
     ClusterError, Host, Layout, Record, bare,
@@ -11,10 +11,10 @@ use stead_machine::{MachineSpec, backend, network::HostNetworkSpec, supervise};
 use stead_model::{ClusterName, NodeName, NodeSpec, agent::ExecRequest};
 use tokio::net::TcpStream;
 
-/// A client of the named node's agent.
+/// Returns a client for the named node's agent.
 ///
 /// # Errors
-/// No such cluster or node, or it was never started.
+/// Fails if the cluster or node does not exist, or the node is not running.
 pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client, ClusterError> {
     let name = require_node(host, cluster, node)?;
     if let Some(agent) = bare::agent(host, cluster, &name)? {
@@ -28,20 +28,14 @@ pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client,
     }
 }
 
-/// A client of a node's agent, by the files that its machine was last started with.
-///
-/// # Errors
-/// It was never started.
+/// Returns a client for a node's agent, using the specs that its machine was last started with.
 pub(crate) fn agent(layout: &Layout, operator: &Identity, node: &NodeName) -> Result<Client, ClusterError> {
     let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
     let address = spec.as_ref().and_then(observe::agent_address).ok_or_else(|| never_started(node))?;
     Ok(dial::agent(operator, &machine(layout, node)?.netns, node, address)?)
 }
 
-/// A connection to an address in a cluster's own network, as that of an instance.
-///
-/// # Errors
-/// The cluster is not up, or nobody answers there.
+/// Opens a TCP connection to an address on the cluster's network, such as an instance's.
 pub async fn dial(
     host: &Host,
     cluster: &ClusterName,
@@ -51,17 +45,14 @@ pub async fn dial(
         files::read_json(&host.layout(cluster).network().join("network.json"))?;
     let network = network.ok_or_else(|| ClusterError::NotUp(format!("cluster {cluster} is not up")))?;
     let dialled = NetnsDialer::new(network.netns()).dial(address).await;
-    dialled.map_err(|e| ClusterError::NotUp(format!("{address} in cluster {cluster} does not answer: {e}")))
+    dialled.map_err(|e| ClusterError::NotUp(format!("cannot connect to {address} in cluster {cluster}: {e}")))
 }
 
-/// Why the machine of the named node has ended; `None` while it runs, also while it reboots.
-///
-/// # Errors
-/// No such cluster or node, or it was never started.
+/// Returns why the node's machine has exited, or `None` if it is running or rebooting.
 pub fn ended(host: &Host, cluster: &ClusterName, node: &str) -> Result<Option<String>, ClusterError> {
     let name = require_node(host, cluster, node)?;
     if bare::is_one(host, cluster)? {
-        // Whether it is off or out of reach cannot be told from here.
+        // A bare-metal machine that is powered off cannot be distinguished from an unreachable one.
         return Ok(None);
     }
     let dir = machine(&host.layout(cluster), &name)?.dir;
@@ -69,13 +60,10 @@ pub fn ended(host: &Host, cluster: &ClusterName, node: &str) -> Result<Option<St
         return Ok(None);
     }
     let said = supervise::last_state(&dir).and_then(|state| state.error);
-    Ok(Some(said.unwrap_or_else(|| "its supervisor is gone".to_owned())))
+    Ok(Some(said.unwrap_or_else(|| "its supervisor has exited".to_owned())))
 }
 
-/// How long the named node may take to be running after a start.
-///
-/// # Errors
-/// No such cluster or node, or it was never started.
+/// Returns how long the named node may take to boot.
 pub fn patience(host: &Host, cluster: &ClusterName, node: &str) -> Result<Duration, ClusterError> {
     let name = require_node(host, cluster, node)?;
     if bare::is_one(host, cluster)? {
@@ -85,19 +73,16 @@ pub fn patience(host: &Host, cluster: &ClusterName, node: &str) -> Result<Durati
     Ok(backend::patience(machine.backend, machine.accelerator).running)
 }
 
-/// The machine that a node was last started as.
+/// Returns the spec that a node's machine was last started with.
 pub(crate) fn machine(layout: &Layout, node: &NodeName) -> Result<MachineSpec, ClusterError> {
     files::read_json(&layout.node(node).join("machine.json"))?.ok_or_else(|| never_started(node))
 }
 
 pub(crate) fn never_started(node: &NodeName) -> ClusterError {
-    ClusterError::NotUp(format!("node {node} was never started"))
+    ClusterError::NotUp(format!("node {node} has never been started"))
 }
 
-/// The node's name, if the cluster has it.
-///
-/// # Errors
-/// [`ClusterError::NoCluster`] or [`ClusterError::NoNode`].
+/// Returns the node's name, or fails with [`ClusterError::NoCluster`] or [`ClusterError::NoNode`].
 pub fn require_node(host: &Host, cluster: &ClusterName, node: &str) -> Result<NodeName, ClusterError> {
     let layout =
         if bare::is_one(host, cluster)? { bare::layout(host, cluster) } else { host.layout(cluster) };
@@ -111,16 +96,13 @@ pub fn require_node(host: &Host, cluster: &ClusterName, node: &str) -> Result<No
     })
 }
 
-/// The error of a program on a node.
+/// Builds the error for a failed command on a node.
 pub(crate) fn failed(agent: &Client, command: &[&str], why: &str) -> ClusterError {
     let why = format!("`{}` failed: {why}", command.join(" "));
     ClusterError::Program { node: agent.node().clone(), why }
 }
 
-/// Runs a program on a node with this input, and returns its standard output.
-///
-/// # Errors
-/// The program fails, or the node does not answer.
+/// Runs a command on a node with the given stdin and returns its stdout. Fails if the exit status is not zero.
 pub(crate) async fn run(agent: &Client, command: &[&str], input: &str) -> Result<String, ClusterError> {
     let request = ExecRequest {
         command: command.iter().map(ToString::to_string).collect(),
@@ -129,7 +111,7 @@ pub(crate) async fn run(agent: &Client, command: &[&str], input: &str) -> Result
         tty: None,
     };
     let (mut to, mut from) = agent.exec(&request).await?.split();
-    // A program that does not read has ended, and says why.
+    // Ignore write errors: the command has exited, and its exit event explains why.
     let _ = to.stdin(input.as_bytes().to_vec()).await;
     let _ = to.close_stdin().await;
     let (mut out, mut complaints) = (Vec::new(), Vec::new());
@@ -144,7 +126,7 @@ pub(crate) async fn run(agent: &Client, command: &[&str], input: &str) -> Result
                 let said = String::from_utf8_lossy(&complaints).trim().to_owned();
                 return Err(failed(agent, command, exit.error.as_deref().unwrap_or(&said)));
             }
-            Ok(None) => return Err(failed(agent, command, "it ended without a result")),
+            Ok(None) => return Err(failed(agent, command, "the connection closed without an exit status")),
             Err(e) => return Err(failed(agent, command, &e.to_string())),
         }
     }

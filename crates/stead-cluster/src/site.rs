@@ -1,4 +1,4 @@
-//! A cluster on this host: observes it, and executes single steps through its machines, agents and network.
+//! Applies plan steps to a real cluster on this host, through its machines, agents and network.
 
 use crate::{
     ClusterError, Events, Host, Layout, Plan, Record, backup,
@@ -29,7 +29,7 @@ use stead_agent::Client;
 use stead_model::{EngineKind, NodeName, NodeSpec, agent::NodeStatus, node::EngineRole};
 use tokio::sync::Mutex;
 
-/// The cluster of one command.
+/// A cluster on this host, for the duration of one command.
 pub(crate) struct Site {
     exe: PathBuf,
     layout: Layout,
@@ -38,17 +38,17 @@ pub(crate) struct Site {
     pki: Pki,
     desired: Desired,
     events: Events,
-    /// The reason for the choice of the backend.
+    /// Why the backend was chosen.
     backend_why: String,
-    /// Agents of the wanted nodes, with their connections, which are kept until the machine is restarted.
+    /// Cached agent clients for the desired nodes. An entry is dropped when its machine restarts.
     agents: Mutex<BTreeMap<NodeName, Client>>,
     starts: Starts,
-    /// What the current plan lists as deleted. No step deletes any other instance or volume.
+    /// The deletions that the current plan lists. No step may delete any other instance or volume.
     deletes: Vec<Deletion>,
 }
 
 impl Site {
-    /// The site of prepared inputs; changes nothing yet.
+    /// Creates the target for a prepared request. Changes nothing yet.
     pub(crate) fn new(host: &Host, prepared: Prepared, events: &Events) -> Self {
         let Prepared { layout, record, desired, pki, backend_why } = prepared;
         Self {
@@ -66,7 +66,7 @@ impl Site {
         }
     }
 
-    /// Clients of the agents that were spoken to, with their connections.
+    /// Returns the cached agent clients, with their open connections.
     pub(crate) fn into_agents(self) -> Agents {
         self.agents.into_inner()
     }
@@ -79,7 +79,7 @@ impl Site {
         })
     }
 
-    /// A client of a node's agent, with its connections.
+    /// Returns the cached client for a node's agent, creating it if necessary.
     async fn agent(&self, node: &NodeName) -> Result<Client, ClusterError> {
         let mut agents = self.agents.lock().await;
         if let Some(agent) = agents.get(node) {
@@ -95,12 +95,12 @@ impl Site {
         Ok(agent)
     }
 
-    /// A client of the agent of a node that is no longer wanted.
+    /// Returns a client for the agent of a node that is being removed.
     fn agent_that_goes(&self, node: &NodeName) -> Option<Client> {
         remote::agent(&self.layout, &self.pki.operator, node).ok()
     }
 
-    /// The spec that a node boots with.
+    /// Returns the spec that a node boots with.
     fn spec(&self, node: &DesiredNode, initialises: bool) -> NodeSpec {
         let mut spec = node.spec.clone();
         if initialises && let Some(e) = &mut spec.engine {
@@ -129,17 +129,17 @@ impl Site {
             StopHow::Kill => machines::kill(&dir, node).await,
             StopHow::SaveState => match state_disk::data_disk(&self.desired(node)?.machine) {
                 Some(disk) => save_state::and_stop(&self.layout, node, disk).await,
-                None => Err(ClusterError::Program { node: node.clone(), why: "it has no data disk".into() }),
+                None => Err(ClusterError::Program { node: node.clone(), why: "cannot save its state: it has no data disk".into() }),
             },
             StopHow::Clean => {
-                // An unwanted node is ended by its supervisor's signal.
+                // A surplus node has no client here, so its supervisor stops it with a signal.
                 let agent = self.agent(node).await.ok();
                 machines::stop(&dir, node, agent.as_ref()).await
             }
         }
     }
 
-    /// Records the member, and sets its spec so that it never initialises a cluster again.
+    /// Records the node as a member, and rewrites its spec so that it never initialises a cluster again.
     async fn remember(&self, node: &NodeName, status: &NodeStatus) -> Result<(), ClusterError> {
         let mut record = self.record.lock().await;
         let new = record.members.insert(node.clone());
@@ -156,9 +156,9 @@ impl Site {
         let what = match how {
             Removal::Drain => "draining",
             Removal::Evacuate => "evacuating",
-            Removal::Force => "removing by force",
+            Removal::Force => "forcing removal",
         };
-        self.events.node(node, "stopping", format!("{what}, through {through}"));
+        self.events.node(node, "stopping", format!("{what} through {through}"));
         if how == Removal::Force {
             let (agent, spec_dir) = (self.agent(through).await?, self.layout.node_spec_dir(node));
             let through = Peer { machine: &self.desired(through)?.machine, agent: &agent };
@@ -180,7 +180,7 @@ impl Site {
         }
         members::remove(node, &spec_dir, through, how).await?;
         if how == Removal::Drain {
-            // It is noted as leaving until it is back.
+            // A drained member stays in `leaving` until it is back online.
             return Ok(());
         }
         let mut record = self.record.lock().await;
@@ -189,7 +189,7 @@ impl Site {
         Ok(record.save(&self.layout)?)
     }
 
-    /// Executes the steps that wait for a node to be healthy.
+    /// Executes the steps that wait for a node or join it to the cluster.
     async fn bring(&self, node: &NodeName, action: &Action) -> Result<(), Setback> {
         let machine = &self.desired(node)?.machine;
         let agent = self.agent(node).await?;
@@ -197,13 +197,13 @@ impl Site {
         let watch = |events| Watch::new(machine, &agent, events);
         match action {
             Action::AwaitServices { .. } => {
-                let status = watch(&self.events).until("its services to run", health::runs).await;
+                let status = watch(&self.events).until("its services to start", health::runs).await;
                 self.starts.end(node);
                 self.events.node(node, "running", health::uptime(&status?));
             }
             Action::AwaitAgent { .. } => {
                 let well = |s: &NodeStatus| health::runs(s) || health::engine_answers(s);
-                let status = watch(&self.events).until("its services to run", well).await;
+                let status = watch(&self.events).until("its services to start", well).await;
                 self.starts.end(node);
                 self.events.node(node, "engine", health::uptime(&status?));
             }
@@ -217,7 +217,7 @@ impl Site {
             }
             Action::Readmit { through, drained, .. } => {
                 if !drained {
-                    self.events.node(node, "engine", "its removal was interrupted: it is restored");
+                    self.events.node(node, "engine", "rolling back its interrupted removal");
                 }
                 let (way, machine) = (self.agent(through).await?, &self.desired(through)?.machine);
                 members::readmit(&watch(&quiet), Peer { machine, agent: &way }).await?;
@@ -257,7 +257,7 @@ impl Site {
                 self.events.step("network");
                 let (exe, spec) = (self.exe.clone(), self.desired.network.clone());
                 let cluster = self.layout.cluster().clone();
-                let state = blocking("make the network", move || stead_machine::network::up(&exe, &spec))
+                let state = blocking("create the network", move || stead_machine::network::up(&exe, &spec))
                     .await?
                     .map_err(|e| ClusterError::Network { cluster, source: Box::new(e) })?;
                 state.warnings.into_iter().for_each(|warning| self.events.warning(warning));
@@ -272,7 +272,7 @@ impl Site {
             | Action::Join { node, .. } => self.bring(node, action).await?,
             Action::Backup { node } => {
                 let file = backup::keep(&self.layout, &self.agent(node).await?).await?;
-                self.events.node(node, "engine", format!("saved a backup as {}", file.display()));
+                self.events.node(node, "engine", format!("saved a backup to {}", file.display()));
             }
             Action::Drain { node, through } => self.remove(node, through, Removal::Drain).await?,
             Action::Evacuate { node, through, .. } => self.remove(node, through, Removal::Evacuate).await?,
@@ -316,7 +316,7 @@ impl World for Site {
         files::private_dir(&self.layout.network())?;
         let started: BTreeSet<&NodeName> = plan.started().collect();
         for node in self.desired.nodes.iter().filter(|d| !started.contains(&d.machine.name)) {
-            // Changes for its next boot, such as a renewed certificate.
+            // Store changes that take effect at the next boot, such as a renewed certificate.
             let spec = self.spec(node, initialises == Some(&node.machine.name));
             files::write_json(&node.machine.spec_dir.join("node.json"), &spec)?;
         }
@@ -329,7 +329,7 @@ impl World for Site {
     async fn perform(&self, action: &Action) -> Result<(), Setback> {
         let result = self.act(action).await;
         if let Err(Setback::Moved(_)) = &result {
-            // The steps that would end starts are not begun any more.
+            // The steps that would release the start permits will never run now.
             self.starts.open();
         }
         if let (Err(setback), Some(node)) = (&result, action.node()) {

@@ -1,9 +1,8 @@
-//! How many nodes start at the same time: with an engine as many as there are processors, without one a few more.
+//! Limits how many nodes start concurrently. The plan decides their order.
 //!
-//! The start of an engine is computing. Where all start at once on few processors, all are ready late, and the node that
-//! forms the engine's cluster with them; the others can wait, for they join one after the other. A node without an engine
-//! computes little, and waits for the kernel in between; but each that has begun is asked again and again whether it is up.
-//! Does not own the order: that is the plan's.
+//! Starting an engine is CPU-bound, so the limit is one node per CPU. Starting more would delay all of them, including
+//! the node that initialises the cluster, and gains nothing because nodes join one at a time. Nodes without an engine
+//! mostly wait for the kernel, so their limit is higher. It still exists because every starting node is polled.
 
 use std::{
     collections::BTreeMap,
@@ -12,10 +11,10 @@ use std::{
 use stead_model::{EngineKind, NodeName};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Nodes without an engine that start for each processor.
+/// Concurrent starts per CPU for nodes without an engine.
 const PLAIN_FOR_EACH: usize = 4;
 
-/// The starts under way.
+/// A semaphore for node starts, with one permit held per starting node.
 pub(crate) struct Starts {
     at_once: usize,
     state: Mutex<State>,
@@ -33,7 +32,6 @@ impl State {
 }
 
 impl Starts {
-    /// On a host with so many processors.
     pub(crate) fn new(engine: EngineKind, processors: usize) -> Self {
         let at_once = if engine.is_none() { processors * PLAIN_FOR_EACH } else { processors };
         Self { at_once, state: Mutex::new(State::new(at_once)) }
@@ -43,7 +41,7 @@ impl Starts {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until this node may start. Nodes get their turn in the order in which they ask.
+    /// Waits until the node may start. Permits are granted in request order.
     pub(crate) async fn begin(&self, node: &NodeName) {
         let gate = Arc::clone(&self.state().gate);
         if let Ok(permit) = gate.acquire_owned().await {
@@ -51,17 +49,17 @@ impl Starts {
         }
     }
 
-    /// This node runs, or never will; of one with an engine, the engine answers.
+    /// Releases the node's permit once it has started or has failed.
     pub(crate) fn end(&self, node: &NodeName) {
         self.state().under_way.remove(node);
     }
 
-    /// Nobody waits any more: the ends of starts may not be waited for.
+    /// Lifts the limit. Used when a plan is abandoned and outstanding permits may never be released.
     pub(crate) fn open(&self) {
         self.state().gate.close();
     }
 
-    /// For another plan.
+    /// Restores the limit for the next plan.
     pub(crate) fn reset(&self) {
         *self.state() = State::new(self.at_once);
     }

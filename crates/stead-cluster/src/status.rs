@@ -1,4 +1,4 @@
-//! `status`: the state of a cluster, for people and programs.
+//! `stead status`: reports the state of a cluster's nodes, engine and instances.
 
 use crate::{
     ClusterError, Host, Record,
@@ -16,83 +16,73 @@ use stead_model::{
     cluster::{BackendChoice, Kubernetes, ResolvedNode},
 };
 
-/// Time limit for the engine's list of instances: without a quorum it never answers.
+/// Timeout for listing instances. Without quorum, the engine never responds.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of a cluster.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ClusterStatus {
-    /// Its name.
     pub cluster: ClusterName,
-    /// Its nodes, in order.
+    /// The nodes, in cluster file order.
     pub nodes: Vec<NodeLine>,
-    /// Instances of its engine.
+    /// The engine's instances.
     pub instances: Vec<InstanceStatus>,
-    /// Ports of this host that lead to nodes.
+    /// Host ports that are forwarded to nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<Published>,
-    /// Problems.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
 
-/// A published port.
+/// A host port that is forwarded to a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Published {
-    /// Where it listens on this host; a port that was left open (0) is the chosen one.
+    /// The listening address on this host. If the cluster file asked for port 0, this has the allocated port.
     pub listen: SocketAddr,
-    /// The node it leads to.
     pub node: NodeName,
-    /// The port there.
+    /// The destination port on the node.
     pub port: u16,
 }
 
-/// One node.
+/// The state of one node.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct NodeLine {
-    /// Its name.
     pub name: NodeName,
-    /// `stopped`, `unreachable`, or the agent's own value: `booting`, `starting`, `running`, `degraded`, `rescue`,
-    /// `stopping`.
+    /// `stopped`, `unreachable`, or the phase that the agent reports: `booting`, `starting`, `running`, `degraded`,
+    /// `rescue` or `stopping`.
     pub phase: String,
-    /// Its backend.
     pub backend: BackendChoice,
-    /// Its addresses.
     pub addresses: Vec<String>,
-    /// The engine on it.
     pub engine: EngineLine,
-    /// The agent's whole status.
+    /// The agent's full status report.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agent: Option<NodeStatus>,
 }
 
-/// The engine on one node.
+/// The state of the engine on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct EngineLine {
-    /// Its kind.
     pub kind: EngineKind,
-    /// `none`, `unknown`, `stopping`, or the agent's value: `starting`, `waiting`, `forming`, `online`, `offline`, `evacuated`,
-    /// `failed`.
+    /// `none`, `unknown`, `stopping`, or the state that the agent reports: `starting`, `waiting`, `forming`, `online`,
+    /// `offline`, `evacuated` or `failed`.
     pub state: String,
-    /// The node's part, where nodes have different ones.
+    /// The node's role, on Kubernetes only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub part: Option<Part>,
 }
 
-/// A node's part in a Kubernetes cluster.
+/// A node's role in a Kubernetes cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Part {
-    /// It runs the cluster.
     ControlPlane,
-    /// It works in it.
     Worker,
 }
 
-/// How many nodes a warning names.
+/// Maximum number of nodes named in one warning.
 const MAX_NAMED: usize = 3;
 
-/// Nodes in a warning that is the same for all of them.
+/// Formats a list of nodes, abbreviating it after [`MAX_NAMED`] names.
 fn some(nodes: &[String]) -> String {
     let named = nodes.get(..MAX_NAMED).unwrap_or(nodes).join(", ");
     match nodes.len().saturating_sub(MAX_NAMED) {
@@ -101,24 +91,18 @@ fn some(nodes: &[String]) -> String {
     }
 }
 
-/// Asks all agents.
-///
-/// # Errors
-/// There is no such cluster.
+/// Queries all of a cluster's agents and returns its state.
 pub async fn status(host: &Host, cluster: &ClusterName) -> Result<ClusterStatus, ClusterError> {
     status_through(host, cluster, Agents::new()).await
 }
 
-/// As [`status`], through the connections that these agents have.
-///
-/// # Errors
-/// As [`status`].
+/// Like [`status`], but reuses the connections in `known`.
 pub async fn status_through(
     host: &Host,
     cluster: &ClusterName,
     known: Agents,
 ) -> Result<ClusterStatus, ClusterError> {
-    // A connection to each node.
+    // Each node needs a file descriptor for its connection.
     stead_os::origin::allow_files();
     let layout = host.layout(cluster);
     crate::formats::check_cluster(&layout)?;
@@ -133,7 +117,8 @@ pub async fn status_through(
     let mut all: Vec<Known> = record.spec.resolve().into_iter().map(Known::wanted).collect();
     for name in record.remaining(&layout) {
         warnings.push(format!(
-            "{name} is to go and has not left yet: the same command again continues, and `stead scale {cluster} {}` keeps it",
+            "the removal of {name} has not finished; rerun the command to resume it, or keep the node with \
+             `stead scale {cluster} {}`",
             all.len() + 1
         ));
         let seen = observed.nodes.get(&name);
@@ -152,12 +137,12 @@ pub async fn status_through(
             (None, true) => "unreachable".to_owned(),
             (None, false) => "stopped".to_owned(),
         };
-        // Routers, testers and the like have no part in the engine's cluster.
+        // Routers and testers are not members of the engine's cluster.
         let stands_by = seen.and_then(|o| o.spec.as_ref()).is_some_and(|spec| spec.engine.is_none());
         let engine = if stands_by { EngineKind::None } else { record.engine };
         let state = match agent.as_ref().and_then(|s| s.engine.as_ref()) {
             _ if engine.is_none() => "none".to_owned(),
-            // The agent's last observation is from before the stop.
+            // The agent's cached engine state predates the stop.
             _ if stopping => "stopping".to_owned(),
             Some(e) => word(&e.state),
             None => "unknown".to_owned(),
@@ -190,7 +175,7 @@ pub async fn status_through(
         });
     }
     if observed.network.is_some() && !observed.network_runs && nodes.iter().any(|n| n.phase != "stopped") {
-        warnings.push("the network has lost its supervisor: names and published ports do not work, and `stead up FILE` starts it again".to_owned());
+        warnings.push("the network supervisor is not running, so DNS and published ports do not work; restart it with `stead up FILE`".to_owned());
     }
     warnings.extend(unmet.iter().map(|(text, nodes)| format!("{}: {text}", some(nodes))));
     let mut instances = Vec::new();
@@ -202,14 +187,14 @@ pub async fn status_through(
         match tokio::time::timeout(LIST_TIMEOUT, agent.instances()).await {
             Ok(Ok(list)) => instances = list,
             Ok(Err(e)) => warnings.push(format!("instances: {}", crate::error::chain(&e))),
-            Err(_) => warnings.push("instances: the engine did not answer within 5 s".to_owned()),
+            Err(_) => warnings.push("instances: the engine did not respond within 5 s".to_owned()),
         }
     }
     let published = observed.network.as_ref().map(published).unwrap_or_default();
     Ok(ClusterStatus { cluster: cluster.clone(), nodes, instances, published, warnings })
 }
 
-/// The published ports of a network that runs.
+/// Returns the published ports of a running network.
 fn published(network: &HostNetworkSpec) -> Vec<Published> {
     let listening = stead_machine::network::observe(network).map(|state| state.listening).unwrap_or_default();
     let pairs = network.publish.iter().zip(listening);
@@ -218,7 +203,7 @@ fn published(network: &HostNetworkSpec) -> Vec<Published> {
         .collect()
 }
 
-/// What a node is, whether or not the cluster file still has it.
+/// The identity of a node, whether or not it is still in the cluster file.
 struct Known {
     name: NodeName,
     index: u32,
@@ -231,7 +216,7 @@ impl Known {
         let addresses = node.nics.iter().flat_map(|n| n.addresses.iter().map(|a| a.addr().to_string()));
         Self { addresses: addresses.collect(), name: node.name, index: node.index, backend: node.backend }
     }
-    /// One that has not left yet.
+    /// Describes a node whose removal has not finished.
     fn remaining(name: NodeName, seen: Option<&ObservedNode>) -> Self {
         let interfaces = seen.and_then(|o| o.spec.as_ref()).into_iter().flat_map(|s| &s.network.interfaces);
         let addresses = interfaces.flat_map(|i| i.addresses.iter().map(|a| a.addr().to_string()));

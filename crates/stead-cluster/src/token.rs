@@ -1,5 +1,5 @@
-//! Joining by machines that are not in the cluster file: kubeadm on a control plane prepares the cluster for it and makes a
-//! token.
+//! Creates `kubeadm join` commands for machines that are not in the cluster file. kubeadm runs on a control plane to
+//! prepare the cluster and issue the token.
 
 use crate::{
     ClusterError, Host, Layout, Record, client_env, files,
@@ -13,26 +13,25 @@ use stead_model::{
     text,
 };
 
-/// The control plane's own kubeconfig.
+/// The control plane's admin kubeconfig.
 const ADMIN: &str = "/etc/kubernetes/admin.conf";
-/// Files for kubeadm, in the node's memory: a kubeconfig that names the API as other machines reach it, and what kubeadm
-/// tells those that join.
+/// Temporary files for kubeadm, in the node's tmpfs: a kubeconfig with the API's external address, and the
+/// configuration that joining machines receive.
 const KUBECONFIG: &str = "/run/stead-join.conf";
 const CONFIG: &str = "/run/stead-join.json";
-/// What kubeadm formed the cluster from, if it did.
+/// The configuration that kubeadm initialised the cluster with, under `bootstrap: kubeadm`.
 const KUBEADMS: &str = "/etc/kubernetes/kubeadm-init.yaml";
 
-/// The command by which another machine joins as a worker: `kubeadm join …`, with a token that is valid for a day and the
-/// digest of the cluster's CA.
+/// Returns a `kubeadm join` command that adds another machine as a worker. The token is valid for one day.
 ///
 /// # Errors
-/// The cluster does not run Kubernetes, no control plane answers, or kubeadm refuses.
+/// Fails if the cluster does not run Kubernetes, no control plane responds, or kubeadm fails.
 pub async fn join_command(host: &Host, cluster: &ClusterName) -> Result<String, ClusterError> {
     let layout = host.layout(cluster);
     let record = Record::require(&layout)?;
     if !record.engine.has_control_planes() {
         return Err(ClusterError::Refused(format!(
-            "cluster {cluster} runs {}, and only Kubernetes has such tokens",
+            "cluster {cluster} runs {}; join tokens are only supported for Kubernetes",
             record.engine
         )));
     }
@@ -58,21 +57,21 @@ pub async fn join_command(host: &Host, cluster: &ClusterName) -> Result<String, 
     }
     let create = ["kubeadm", "token", "create", "--print-join-command"];
     let said = run(&agent, &[&create[..], &files].concat(), "").await;
-    // The kubeconfig has the administrator's key.
+    // Always remove the kubeconfig, because it contains the administrator's key.
     run(&agent, &["rm", "-f", KUBECONFIG, CONFIG], "").await?;
     let said = said?;
     let command = said.lines().map(str::trim).find(|line| line.starts_with("kubeadm join "));
     command.map(str::to_owned).ok_or_else(|| failed(&agent, &create, said.trim()))
 }
 
-/// A node's part in its cluster, by the spec it was last given.
+/// Returns a node's Kubernetes configuration from its most recent spec.
 fn part(layout: &Layout, node: &stead_model::NodeName) -> Result<KubernetesSpec, ClusterError> {
     let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
     let part = spec.and_then(|s| s.engine?.kubernetes);
-    part.map(|part| *part).ok_or_else(|| ClusterError::NotUp(format!("node {node} was never started")))
+    part.map(|part| *part).ok_or_else(|| ClusterError::NotUp(format!("node {node} has never been started")))
 }
 
-/// Where other machines reach the API.
+/// Returns the API address that other machines use.
 fn endpoint(part: &KubernetesSpec) -> String {
     match part.addresses.first() {
         Some(std::net::IpAddr::V6(address)) => format!("[{address}]:{API_PORT}"),
@@ -81,7 +80,7 @@ fn endpoint(part: &KubernetesSpec) -> String {
     }
 }
 
-/// What kubeadm stores in the cluster for machines that join. JSON is YAML.
+/// Returns the configuration that kubeadm stores in the cluster for joining machines. JSON is valid YAML.
 fn documents(cluster: &ClusterName, part: &KubernetesSpec, version: &str) -> String {
     let ranges = |all: &[ipnet::IpNet]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let api = "kubeadm.k8s.io/v1beta4";
@@ -93,21 +92,21 @@ fn documents(cluster: &ClusterName, part: &KubernetesSpec, version: &str) -> Str
         "apiVersion": api, "kind": "ClusterConfiguration",
         "clusterName": cluster, "kubernetesVersion": version, "controlPlaneEndpoint": endpoint(part),
         "networking": { "serviceSubnet": ranges(&part.service_cidrs), "dnsDomain": DOMAIN },
-        // Nodes bring what the one does, and the cluster has the other.
+        // Stead's nodes run their own kube-proxy, and the cluster already has DNS.
         "proxy": { "disabled": true }, "dns": { "disabled": true },
     });
-    // A machine of one of Stead's images takes its part of these addresses by itself.
+    // A machine that runs a Stead image configures its share of this range automatically.
     if part.pod_network == PodNetwork::Bridge {
         all["networking"]["podSubnet"] = ranges(&part.pod_cidrs).into();
     }
-    // The API knows kubelets by certificates of the cluster.
+    // The API server expects kubelet certificates signed by the cluster's CA.
     let kubelet = json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration", "serverTLSBootstrap": true,
     });
     format!("{own}\n---\n{all}\n---\n{kubelet}\n")
 }
 
-/// Writes a file that only root can read.
+/// Writes a file on the node with mode 0600.
 async fn write(agent: &Client, path: &str, text: &str) -> Result<(), ClusterError> {
     run(agent, &["install", "-m", "600", "/dev/stdin", path], text).await.map(drop)
 }

@@ -1,4 +1,4 @@
-//! `up` and `scale`: prepare, observe, plan, check and execute.
+//! `stead up` and `stead scale`: prepare the request, then observe, plan, verify and apply.
 
 use crate::{
     ClusterError, Events, Host, Plan, Record, down, execute, lab,
@@ -20,29 +20,26 @@ pub use prepare::UpRequest;
 /// The result of `up`.
 #[derive(Debug, Clone, Serialize)]
 pub struct UpReport {
-    /// The executed plan.
+    /// The first plan that was applied.
     pub plan: Plan,
-    /// Later plans, made because the cluster changed meanwhile.
+    /// Further plans, made because the cluster changed while a plan was being applied.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub later: Vec<Plan>,
-    /// Its duration in seconds.
+    /// Total duration.
     pub seconds: f64,
-    /// The agents that it spoke to, for [`crate::status::status_through`].
+    /// Open agent connections, for [`crate::status::status_with_agents`].
     #[serde(skip)]
     pub agents: Agents,
 }
 
-/// Prepares the request, and gives nodes their automatic data disks.
+/// Prepares the request and adds the automatic data disks.
 async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Prepared, ClusterError> {
     let mut prepared = prepare::prepare(host, request, events).await?;
     state_disk::add(&mut prepared.desired);
     Ok(prepared)
 }
 
-/// The plan for this request; only the image store's layer cache changes.
-///
-/// # Errors
-/// The request is impossible, or the state cannot be read.
+/// Returns the plan for a request without applying it. Only the image store's layer cache may change.
 pub async fn dry_run(host: &Host, request: UpRequest, events: &Events) -> Result<Plan, ClusterError> {
     crate::formats::check_cluster(&host.layout(&request.spec.name))?;
     let prepared = prepare(host, request, events).await?;
@@ -57,18 +54,16 @@ pub async fn dry_run(host: &Host, request: UpRequest, events: &Events) -> Result
     execute::planned(&prepared.desired, &observed)
 }
 
-/// Brings the cluster to the requested state, from any state.
+/// Brings the cluster from any state to the requested one.
 ///
 /// # Errors
-/// The first failure of each node; running nodes stay up, and another `up` continues from there.
+/// Reports the first failure of each node. Running nodes stay up, and another `up` resumes from there.
 pub async fn up(host: &Host, request: UpRequest, events: &Events) -> Result<UpReport, ClusterError> {
     up_to(host, request, None, events).await
 }
 
-/// Has one node boot another image. The cluster is recorded with it, so the next `up` or `scale` gives it to the others.
-///
-/// # Errors
-/// As [`up`].
+/// Restarts one node with a different image. The image is saved in the record, so the next `up` or `scale` applies it
+/// to the other nodes.
 pub async fn renew(
     host: &Host,
     cluster: &ClusterName,
@@ -81,12 +76,10 @@ pub async fn renew(
     up_to(host, UpRequest { spec, base_dir }, Some(node), events).await
 }
 
-/// Has some nodes boot another image at the same time, and returns when their agents answer. That is for versions of an engine that do not
-/// work beside each other: members with the new one wait for those without it, so that no plan may wait for members. All other nodes stay as
-/// they were last started, and the cluster is recorded with the image.
+/// Restarts several nodes with a different image at the same time, and returns once their agents respond.
 ///
-/// # Errors
-/// As [`up`].
+/// This is for engine versions that cannot run together: upgraded members block until the rest are upgraded, so the
+/// plan must not wait for members to come online. Other nodes are unchanged, and the image is saved in the record.
 pub async fn renew_together(
     host: &Host,
     cluster: &ClusterName,
@@ -118,7 +111,7 @@ pub async fn renew_together(
     ClusterError::all(execute::execute(&plan, &site).await.failed)
 }
 
-/// With `only`, all other nodes stay as they were last started.
+/// Runs `up`. If `only` is set, all other nodes keep the configuration they were last started with.
 async fn up_to(
     host: &Host,
     request: UpRequest,
@@ -128,16 +121,16 @@ async fn up_to(
     let began = Instant::now();
     let layout = host.layout(&request.spec.name);
     let _lock = layout.take_lock()?;
-    // A connection to each node.
+    // Each node needs a file descriptor for its connection.
     stead_os::origin::allow_files();
-    // First finish what an interrupted command began to end, so that the plan does not rely on ending machines.
+    // Finish interrupted shutdowns first, so that the plan does not rely on machines that are stopping.
     down::finish(&layout).await?;
     let is_gone = |node: &NodeName| !layout.node(node).join("lock").exists();
     let network_is_gone = !layout.network().join("lock").exists();
     if Record::load(&layout)?
         .is_some_and(|record| network_is_gone || record.spec.node_names().iter().any(is_gone))
     {
-        // What somebody deleted the files of is made again.
+        // Kill machines whose files were deleted, so that the plan recreates them.
         down::end_orphans(&layout, events).await?;
     }
     let mut prepared = prepare(host, request, events).await?;
@@ -153,11 +146,11 @@ async fn up_to(
     Ok(UpReport { plan, later, seconds: began.elapsed().as_secs_f64(), agents: site.into_agents() })
 }
 
-/// Changes the number of nodes, or of those with a role, and brings the cluster to it. Where nodes have roles and none is named, the
-/// file's first one is meant.
+/// Sets the number of nodes, or the number with a given role, and applies the change. If the cluster has roles and
+/// `role` is `None`, the first role in the file is scaled.
 ///
 /// # Errors
-/// As [`up`]; the nodes are listed by name and more are requested; or none has the role.
+/// Fails like [`up`]. Also fails if the role is unknown, or if the file lists its nodes by name and more are requested.
 pub async fn scale(
     host: &Host,
     cluster: &ClusterName,
@@ -170,7 +163,7 @@ pub async fn scale(
     let roles = if let Nodes::Roles(RoleCounts(counts)) = &spec.nodes { &counts[..] } else { &[] };
     if let Some(role) = role.filter(|role| !roles.iter().any(|(own, _)| own == *role)) {
         return Err(ClusterError::Refused(format!(
-            "the file of cluster {cluster} has no number of nodes for {role}"
+            "the cluster file of {cluster} has no node count for role {role}"
         )));
     }
     spec.nodes = match spec.nodes {
@@ -188,12 +181,13 @@ pub async fn scale(
         }
         Nodes::List(list) => {
             return Err(ClusterError::Refused(format!(
-                "cluster {cluster} lists its {} nodes by name, so it cannot be scaled to {count}: add nodes to its file and run `stead up FILE`",
+                "cluster {cluster} lists its {} nodes by name and cannot be scaled to {count}; add the \
+                 nodes to the cluster file and run `stead up FILE`",
                 list.len()
             )));
         }
     };
-    // What the file says of nodes that are gone is no mistake here.
+    // Drop the settings of removed nodes, which would otherwise fail validation.
     let names = spec.node_names();
     if let Some(kubernetes) = &mut spec.kubernetes {
         kubernetes.nodes.retain(|node, _| names.contains(node));

@@ -1,18 +1,17 @@
-//! What a running cluster cannot become. Of Kubernetes: of a version that is not the next, or with nodes that change their part. Of Incus
-//! and LXD: of another version, member by member. Pure.
+//! Rejects version, role and address changes that a running cluster does not support. Has no side effects.
 //!
-//! Owns the rules of Kubernetes' version skew policy. Control planes are restarted before workers by every plan, so that no
-//! worker is newer than they are.
+//! For Kubernetes this enforces the version skew policy; the planner does its part by restarting control planes before
+//! workers. For Incus and LXD it rejects rolling upgrades across release series.
 
 use crate::{desired::Desired, observe::Observed};
 use ipnet::IpNet;
 use std::net::IpAddr;
 use stead_model::{NodeName, NodeSpec, agent::EngineState, kubernetes::Bootstrap};
 
-/// How many minor versions older than the API a kubelet may be.
+/// How many minor versions a kubelet may lag behind the API server.
 const OLDEST_KUBELET: u32 = 3;
 
-/// Why the members that run cannot become what is desired; `None` if they can.
+/// Returns why the running members cannot change to the desired state, or `None` if they can.
 pub(crate) fn refusal(desired: &Desired, observed: &Observed) -> Option<String> {
     if !desired.engine.has_control_planes() {
         return apart(desired, observed);
@@ -28,7 +27,8 @@ pub(crate) fn refusal(desired: &Desired, observed: &Observed) -> Option<String> 
         if let Some(becomes) = wanted.and_then(|d| control_plane(&d.spec)).filter(|becomes| *becomes != was) {
             let word = |plane| if plane { "a control plane" } else { "a worker" };
             return Some(format!(
-                "{name} is {} and cannot become {}: remove it from the cluster first (control planes are the first nodes of the cluster file)",
+                "{name} is {} and cannot become {}; remove it from the cluster first (the control planes \
+                 are the first nodes in the cluster file)",
                 word(was),
                 word(becomes),
             ));
@@ -42,23 +42,24 @@ pub(crate) fn refusal(desired: &Desired, observed: &Observed) -> Option<String> 
     for (node, was_control_plane, from) in running {
         let Some(now) = minor(from) else { continue };
         let why = if now > next {
-            "Kubernetes does not go back to an older minor version"
+            "Kubernetes does not support downgrading to an older minor version"
         } else if was_control_plane && next > now + 1 {
-            "control planes go one minor version at a time"
+            "control planes can only be upgraded one minor version at a time"
         } else if next > now + OLDEST_KUBELET {
-            "a worker may be three minor versions older than the control planes, and no more"
+            "a worker may be at most three minor versions older than the control planes"
         } else {
             continue;
         };
-        return Some(format!("{node} runs {from}, and the image has {to}: {why}"));
+        return Some(format!("{node} runs {from}, but the image has {to}: {why}"));
     }
     None
 }
 
-/// Members of Incus or LXD with another version of the database wait until all have it: one after the other, the first would never be back.
+/// Rejects a rolling upgrade of Incus or LXD across database schemas. An upgraded member blocks until all others are
+/// upgraded, so the first one would never come back.
 fn apart(desired: &Desired, observed: &Observed) -> Option<String> {
     let to = desired.version.as_ref()?;
-    // Versions of a series have the same database.
+    // Versions in the same series share a database schema.
     let series = |version: &str| version.splitn(3, '.').take(2).map(str::to_owned).collect::<Vec<_>>();
     let online = |node: &&NodeName| {
         let engine = observed.nodes.get(*node)?.status.as_ref()?.engine.as_ref()?;
@@ -70,14 +71,14 @@ fn apart(desired: &Desired, observed: &Observed) -> Option<String> {
     let (node, from) = members.iter().find(|(_, from)| series(from) != series(to))?;
     (members.len() > 1).then(|| {
         format!(
-            "{node} runs {from}, and the image has {to}: members with different versions wait for each other, so all have to change \
-             together, as `stead fleet upgrade-engine --cluster CLUSTER --image IMAGE` does"
+            "{node} runs {from}, but the image has {to}; all members must be upgraded together with `stead \
+             fleet upgrade-engine --cluster CLUSTER --image IMAGE`"
         )
     })
 }
 
-/// A key of the cluster file that counts when the cluster is formed, and has another value now: Services and pods keep their
-/// addresses, certificates those that they are valid for.
+/// Rejects changes to settings that are fixed when the cluster is created, because Services, pods and certificates keep
+/// their addresses.
 fn fixed_key(desired: &Desired, observed: &Observed) -> Option<String> {
     let part = |spec: &NodeSpec| Some(*spec.engine.as_ref()?.kubernetes.clone()?);
     let list = |ranges: &[IpNet]| ranges.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", ");
@@ -92,7 +93,7 @@ fn fixed_key(desired: &Desired, observed: &Observed) -> Option<String> {
     {
         let list = |all: &[IpAddr]| all.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ");
         return Some(format!(
-            "{name} is {} in its cluster of Kubernetes, and cannot become {}: the other nodes would not find it",
+            "the Kubernetes address of {name} cannot change from {} to {}, because the other nodes would not find it",
             list(&was.addresses),
             list(&becomes.addresses)
         ));
@@ -107,11 +108,11 @@ fn fixed_key(desired: &Desired, observed: &Observed) -> Option<String> {
     .into_iter()
     .find(|(_, was, becomes)| was != becomes)?;
     Some(format!(
-        "kubernetes.{key} counts when a cluster is formed: this one has {was}, and cannot change to {becomes}"
+        "kubernetes.{key} is fixed when the cluster is created and cannot change from {was} to {becomes}"
     ))
 }
 
-/// The minor version of `v1.37.2`.
+/// Returns the minor version of a string such as `v1.37.2`.
 fn minor(version: &str) -> Option<u32> {
     version.strip_prefix("v1.")?.split('.').next()?.parse().ok()
 }
@@ -138,7 +139,7 @@ mod tests {
         assert!(says("v1.39.0").ends_with("one minor version at a time"));
         assert!(
             says("v1.36.9")
-                .starts_with("node1 runs v1.37.2, and the image has v1.36.9: Kubernetes does not go back")
+                .starts_with("node1 runs v1.37.2, but the image has v1.36.9: Kubernetes does not support downgrading")
         );
     }
 
@@ -158,9 +159,9 @@ mod tests {
         assert!(
             refusal(&desired("7.0.1"), &observed)
                 .unwrap()
-                .starts_with("node1 runs 6.0.4, and the image has 7.0.1")
+                .starts_with("node1 runs 6.0.4, but the image has 7.0.1")
         );
-        // Without a quorum they are started together.
+        // Without quorum the members restart together, which is allowed.
         assert_eq!(refusal(&desired("7.0.1"), &running(EngineState::Offline)), None);
     }
 
@@ -170,15 +171,15 @@ mod tests {
         let says =
             |key: &str| refusal(&kubernetes(&format!("nodes: 1\nkubernetes: {{{key}}}"), ""), &observed);
         for (key, why) in [
-            ("service_cidrs: [10.111.0.0/16, 'fd00:77::/112']", "kubernetes.service_cidrs counts when"),
-            ("pod_cidrs: [10.112.0.0/16, 'fd00:78::/56']", "kubernetes.pod_cidrs counts when"),
-            ("bootstrap: kubeadm", "this one has direct, and cannot change to kubeadm"),
+            ("service_cidrs: [10.111.0.0/16, 'fd00:77::/112']", "kubernetes.service_cidrs is fixed"),
+            ("pod_cidrs: [10.112.0.0/16, 'fd00:78::/56']", "kubernetes.pod_cidrs is fixed"),
+            ("bootstrap: kubeadm", "cannot change from direct to kubeadm"),
         ] {
             assert!(says(key).unwrap().contains(why), "{key}");
         }
         assert_eq!(says("proxy: iptables"), None);
         let moved = kubernetes("nodes: 1\nnetworks: [{name: lan, ipv4: 10.9.0.0/24, ipv6: 'fd99::/64'}]", "");
-        assert!(refusal(&moved, &observed).unwrap().contains("cannot become 10.9.0.2, fd99::2"));
+        assert!(refusal(&moved, &observed).unwrap().contains("to 10.9.0.2, fd99::2"));
     }
 
     #[test]

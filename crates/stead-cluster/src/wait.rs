@@ -1,4 +1,4 @@
-//! Waits until a node is healthy, and makes the error when it never will be.
+//! Waits for a node to become healthy, and fails early with its logs if it never will.
 
 use crate::{
     ClusterError, Events, files,
@@ -12,24 +12,24 @@ use stead_agent::client::Client;
 use stead_machine::{MachinePhase, MachineSpec, MachineState, backend, supervise};
 use stead_model::{ClusterName, NodeName, agent::NodeStatus};
 
-/// Pause between two looks at a starting node: small compared with the second that a start takes.
+/// Poll interval for a starting node. It is short compared with the second that a start takes.
 const POLL: Duration = Duration::from_millis(15);
-/// Pause while the agent does not listen yet.
+/// Poll interval while the agent is not listening yet.
 const POLL_UNREACHABLE: Duration = Duration::from_millis(10);
-/// What an engine refuses for so long, for the same reason, it refuses for good: its node tries again every second, and the
-/// cause may just have been removed.
+/// How long an engine must keep rejecting its configuration for the same reason before that counts as permanent. The
+/// node retries every second, and the cause may just have been fixed.
 const REFUSED_FOR: Duration = Duration::from_secs(4);
-/// A machine on a remote that is absent for so long does not just reboot.
+/// How long a machine on a remote may be absent before it no longer counts as rebooting.
 const ABSENT_FOR: Duration = Duration::from_secs(30);
-/// Lines of console and service logs shown for a node that failed.
+/// Number of console and service log lines shown for a failed node.
 const TAIL_LINES: usize = 15;
 
-/// What an engine refuses, and since when.
+/// The engine's most recent configuration error, and when it was first seen.
 #[derive(Debug, Default)]
 struct Refusals(Option<(String, Instant)>);
 
 impl Refusals {
-    /// Whether this one is for good.
+    /// Returns whether this error has persisted long enough to count as permanent.
     fn is_final(&mut self, why: &str, now: Instant) -> bool {
         match &self.0 {
             Some((last, since)) if last == why => now.duration_since(*since) > REFUSED_FOR,
@@ -41,13 +41,13 @@ impl Refusals {
     }
 }
 
-/// Whose start is waited for.
+/// The node or standalone machine to wait for.
 #[derive(Clone, Copy)]
 pub(crate) struct Waited<'a> {
-    /// `None` for a machine that stands alone.
+    /// `None` for a standalone machine.
     pub(crate) cluster: Option<&'a ClusterName>,
     pub(crate) name: &'a NodeName,
-    /// Its machine's directory.
+    /// The machine's state directory.
     pub(crate) dir: &'a Path,
 }
 
@@ -57,26 +57,23 @@ impl<'a> From<&'a MachineSpec> for Waited<'a> {
     }
 }
 
-/// A node of a cluster that is being waited for.
+/// Waits for one cluster node, with a deadline.
 pub(crate) struct Watch<'a> {
     pub(crate) machine: &'a MachineSpec,
     pub(crate) agent: &'a Client,
-    /// Where the agent's first answer is reported; discarded if it was reported before.
+    /// Receives the event for the agent's first response. Pass [`Events::none`] if that was already reported.
     pub(crate) events: &'a Events,
     deadline: Instant,
 }
 
 impl<'a> Watch<'a> {
-    /// Waits as long, from now, as a machine of its backend may take.
+    /// Creates a watch whose deadline is the backend's boot timeout from now.
     pub(crate) fn new(machine: &'a MachineSpec, agent: &'a Client, events: &'a Events) -> Self {
         let patience = backend::patience(machine.backend, machine.accelerator);
         Self { machine, agent, events, deadline: Instant::now() + patience.running }
     }
 
-    /// As [`Waited::until`].
-    ///
-    /// # Errors
-    /// As there.
+    /// See [`WaitTarget::until`].
     pub(crate) async fn until(
         &self,
         what: &str,
@@ -87,12 +84,11 @@ impl<'a> Watch<'a> {
 }
 
 impl Waited<'_> {
-    /// Polls its agent until `well` holds; `what` names the condition.
+    /// Polls the agent until `is_ready` returns true. `what` describes the condition in error messages.
     ///
     /// # Errors
-    /// [`ClusterError::Node`]: its machine ended, it is in rescue, its engine or a service failed for good, or the
-    /// time limit passed;
-    /// [`ClusterError::Agent`]: its agent speaks another version of the protocol.
+    /// Returns [`ClusterError::Node`] if the machine exits, the node enters rescue mode, its engine or a service fails
+    /// permanently, or the deadline passes. Returns [`ClusterError::Agent`] on a protocol version mismatch.
     pub(crate) async fn until(
         self,
         agent: &Client,
@@ -116,14 +112,14 @@ impl Waited<'_> {
                         return Ok(s);
                     }
                     match outlook(&s) {
-                        Outlook::Rescue(why) => return self.fail(format!("is in rescue: {why}"), None, &[]),
+                        Outlook::Rescue(why) => return self.fail(format!("is in rescue mode: {why}"), None, &[]),
                         Outlook::Refused(why) if refusals.is_final(&why, Instant::now()) => {
-                            return self.fail(format!("its engine cannot be set up: {why}"), None, &[]);
+                            return self.fail(format!("cannot configure its engine: {why}"), None, &[]);
                         }
                         Outlook::Refused(why) => last = Some(why),
                         Outlook::Failed { service, why } => {
                             let log = agent_log(agent, &service).await;
-                            let why = format!("service {service} failed for good: {why}");
+                            let why = format!("service {service} failed permanently: {why}");
                             return self.fail(why, None, &[(format!("{service}.log"), log)]);
                         }
                         Outlook::Waits(why) => last = Some(why),
@@ -149,24 +145,24 @@ impl Waited<'_> {
             let ended = state.clone().or_else(|| supervise::last_state(self.dir));
             if let Some(MachineState { phase: MachinePhase::Failed, boots: 0, error: Some(why), .. }) = ended
             {
-                return Err(self.plainly(format!("its machine did not start: {why}")));
+                return Err(self.plainly(format!("its machine failed to start: {why}")));
             }
             let gone = match state {
-                None => Some("its machine ended".to_owned()),
+                None => Some("its machine exited".to_owned()),
                 Some(s) => s.error.filter(|_| s.phase == MachinePhase::Failed),
             };
             if let Some(why) = gone {
                 return self.fail(format!("{why} while waiting for {what}"), last.as_ref(), &[]);
             }
             if Instant::now() > deadline {
-                let last = last.unwrap_or_else(|| "its agent never answered".to_owned());
+                let last = last.unwrap_or_else(|| "its agent never responded".to_owned());
                 return self.fail(format!("timed out waiting for {what}"), Some(&last), &[]);
             }
             tokio::time::sleep(pause).await;
         }
     }
 
-    /// A failure that logs and console know nothing more about.
+    /// Builds an error without log excerpts, for failures that the logs do not explain.
     fn plainly(self, why: String) -> ClusterError {
         ClusterError::Node {
             cluster: self.cluster.cloned(),
@@ -186,7 +182,7 @@ impl Waited<'_> {
     }
 }
 
-/// The end of a service's log, or an empty text.
+/// Returns the last lines of a service's log, or an empty string if they are unavailable.
 async fn agent_log(agent: &Client, service: &str) -> String {
     let mut text = Vec::new();
     if let Ok(mut chunks) = agent.logs(Some(service), Some(TAIL_LINES as u64), false).await {
@@ -197,7 +193,7 @@ async fn agent_log(agent: &Client, service: &str) -> String {
     String::from_utf8_lossy(&text).trim_end().to_owned()
 }
 
-/// The error of a node that did not reach its desired state, with the ends of its logs.
+/// Builds the error for a node that did not reach its desired state, including the last lines of its logs.
 pub(crate) fn failed(
     waited: Waited<'_>,
     why: String,
@@ -213,7 +209,7 @@ pub(crate) fn failed(
         }
     }
     let why = match last {
-        Some(l) if !l.is_empty() => format!("{why}; last: {l}"),
+        Some(l) if !l.is_empty() => format!("{why}; last status: {l}"),
         _ => why,
     };
     ClusterError::Node { cluster: waited.cluster.cloned(), node: waited.name.clone(), why, tail }
@@ -229,7 +225,7 @@ mod tests {
         let mut refusals = Refusals::default();
         assert!(!refusals.is_final("no such driver", now));
         assert!(!refusals.is_final("no such driver", now + s(3)));
-        // The first cause was removed, and there is another.
+        // The first cause was fixed, and a different one appeared.
         assert!(!refusals.is_final("no such key", now + s(60)));
         assert!(!refusals.is_final("no such key", now + s(63)));
         assert!(refusals.is_final("no such key", now + s(65)));

@@ -1,9 +1,10 @@
-//! The machines that are known, and who may have which node spec: each is given out once.
+//! The inventory of known machines, and the rules for handing each machine its node spec exactly once.
 //!
-//! Hardware addresses are not secret, and neither is anything that comes with the kernel by plain HTTP. So a ticket works once, and so does a
-//! spec: whoever comes second is refused, and the operator sees it. A machine keeps its spec on its disk, and need not ask again.
+//! MAC addresses are not secret, and neither is anything sent with the kernel over plain HTTP. Tickets and specs are
+//! therefore single-use: a second claim is rejected and reported to the operator. A machine stores its spec on its data
+//! disk and does not need to ask again.
 //!
-//! Pure, but for the file that remembers what was given: clock and randomness are arguments.
+//! The only side effect is the file that records delivered specs. Time and randomness are passed in as arguments.
 
 use crate::ServeError;
 use serde::{Deserialize, Serialize};
@@ -23,19 +24,18 @@ use stead_model::{
     text::MAX_TEXT_BYTES,
 };
 
-/// How long a ticket is good: a slow machine loads an image for minutes.
+/// How long a ticket is valid. A slow machine needs minutes to load an image.
 const VALID: Duration = Duration::from_secs(1800);
 
-/// A machine and what it is to be.
+/// A machine and the node it boots as.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Machine {
-    /// The interface that it boots by.
+    /// MAC address of the boot interface.
     pub mac: MacAddress,
-    /// Its node's name.
     pub node: String,
-    /// Its node spec, as JSON. It has keys.
+    /// The node spec as JSON. It contains private keys.
     pub spec: String,
-    /// Its own kernel arguments.
+    /// Machine-specific kernel arguments.
     pub arguments: String,
 }
 
@@ -55,7 +55,7 @@ fn digest(text: &str) -> Digest {
     Digest::from_bytes(&Sha256::digest(text).into())
 }
 
-/// The file that remembers which specs were given out: by machine, the digest of the last one.
+/// The persistent record of the digest of the last spec delivered to each machine.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Given {
@@ -66,57 +66,57 @@ impl Stored for Given {
     const FORMAT: Format = Format::new("record of delivered specs");
 }
 
-/// A ticket that was issued. Only a hash of it is kept.
+/// An issued ticket. Only the token's hash is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Issued {
     token: [u8; 32],
     until: Instant,
 }
 
-/// A claim that was granted. Its sender may repeat it, because the reply can be lost.
+/// A granted claim. The client may repeat it, because the response can be lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Granted {
-    /// Hash of the sender's secret, which only ever travels over TLS.
+    /// Hash of the client's secret, which is only ever sent over TLS.
     secret: [u8; 32],
     until: Instant,
 }
 
-/// Why a spec is not given.
+/// Why a claim was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// No such machine.
-    #[error("this machine is not known")]
+    #[error("unknown machine")]
     Stranger,
-    /// The token is wrong, was used, or is too old.
-    #[error("the ticket is not valid, or was used: boot again")]
+    /// The token is wrong, already used, or expired.
+    #[error("the ticket is invalid or has already been used; reboot the machine")]
     Ticket,
-    /// The spec was given out.
     #[error(
-        "this spec was given out before, and the machine did not find it on its data disk: check that disk. If it was replaced, \
-         `stead serve --again MAC` gives the spec once more and lets the machine format a blank disk"
+        "this spec has already been delivered, but the machine did not find it on its data disk; check \
+         that disk. If the disk was replaced, run `stead serve --again MAC` to deliver the spec again and \
+         let the machine format a blank disk"
     )]
     Given,
 }
 
-/// The machines, their tickets, and what was given.
+/// The known machines, their tickets, and the specs delivered so far.
 #[derive(Debug)]
 pub struct Book {
     machines: BTreeMap<MacAddress, Machine>,
     tickets: BTreeMap<MacAddress, Issued>,
     granted: BTreeMap<MacAddress, Granted>,
     given: Given,
-    /// Machines that [`Book::commit`] marks as new.
+    /// Machines that [`Inventory::commit`] resets to new.
     again: BTreeSet<MacAddress>,
     file: PathBuf,
-    /// Whether specs are given each time.
+    /// Whether specs may be delivered repeatedly.
     is_open: bool,
 }
 
 impl Book {
-    /// Opens it. `file` remembers what was given; `again` are machines that get theirs once more, and with `is_open` all do, each time.
+    /// Loads the inventory. `file` records the delivered specs. Machines in `reissue` may claim theirs once more, and
+    /// with `is_open` every machine may claim repeatedly.
     ///
     /// # Errors
-    /// Two machines have one address, or the file is damaged.
+    /// Fails if two machines share a MAC address or the file is damaged.
     pub fn open(
         machines: Vec<Machine>,
         file: &Path,
@@ -134,7 +134,7 @@ impl Book {
         }
         for mac in again {
             if !known.contains_key(mac) {
-                return Err(ServeError::Input(format!("{mac} is not the address of a machine here")));
+                return Err(ServeError::Input(format!("no machine has the MAC address {mac}")));
             }
         }
         Ok(Self {
@@ -148,17 +148,15 @@ impl Book {
         })
     }
 
-    /// Stores the machines in `again` as new. Call it once the server is ready.
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// Resets the machines in `reissue` to new and saves the record. Call this once the server is ready.
     pub fn commit(&mut self) -> Result<(), ServeError> {
         let again = std::mem::take(&mut self.again);
         self.given.given.retain(|mac, _| !again.contains(mac));
         self.save()
     }
 
-    /// A machine's kernel arguments: whether it was set up before, its own, then those of all machines.
+    /// Returns a machine's kernel arguments: whether it was provisioned before, its own arguments, then the common
+    /// ones.
     pub fn arguments(&self, machine: &Machine, common: &str) -> String {
         let history =
             if self.given.given.contains_key(&machine.mac) { History::Existing } else { History::New };
@@ -170,40 +168,38 @@ impl Book {
         stead_files::write_json(&self.file, &self.given, Durability::Durable).map_err(write)
     }
 
-    /// A machine.
     pub fn machine(&self, mac: MacAddress) -> Option<&Machine> {
         self.machines.get(&mac)
     }
 
-    /// The machines.
     pub fn machines(&self) -> impl Iterator<Item = &Machine> {
         self.machines.values()
     }
 
-    /// Gives a machine another spec, which it then may have once.
+    /// Replaces a machine's spec. The machine may claim the new spec once.
     pub fn change(&mut self, mac: MacAddress, spec: String) {
         if let Some(machine) = self.machines.get_mut(&mac) {
             machine.spec = spec;
         }
     }
 
-    /// Issues a ticket with this token. An older one of the same machine is worth nothing then.
+    /// Issues a ticket with this token, invalidating the machine's previous ticket.
     pub fn issue(&mut self, mac: MacAddress, token: &str, now: Instant) {
         let issued = Issued { token: hash(token), until: now + VALID };
         self.tickets.insert(mac, issued);
     }
 
-    /// The digest of the spec that a ticket is for, while it is good.
+    /// Returns the digest of the spec that a ticket grants, or `None` if the ticket is not valid.
     pub fn ticket(&self, mac: MacAddress, token: &str, now: Instant) -> Option<Digest> {
         let issued = self.tickets.get(&mac)?;
         (issued.token == hash(token) && now < issued.until).then(|| self.machine(mac).map(Machine::digest))?
     }
 
-    /// Gives out a spec. That it was given is on the disk before anybody has it. A claim with the `secret` of the last granted
-    /// one is granted again.
+    /// Delivers a spec. The delivery is recorded on disk before the spec is returned. Repeating the last granted claim
+    /// with the same `secret` succeeds again.
     ///
     /// # Errors
-    /// [`Refusal`]; the outer error is about the file.
+    /// The inner error is a [`Refusal`]. The outer error means that the record could not be written.
     pub fn claim(
         &mut self,
         claim: &Claim,
@@ -212,7 +208,7 @@ impl Book {
     ) -> Result<Result<Machine, Refusal>, ServeError> {
         let Some(machine) = self.machine(claim.mac).cloned() else { return Ok(Err(Refusal::Stranger)) };
         let secret = secret.map(hash);
-        // Only the spec that was recorded as given can be repeated.
+        // A claim can only be repeated for the spec that was recorded as delivered.
         if self.granted.get(&claim.mac).is_some_and(|last| Some(last.secret) == secret && now < last.until)
             && self.given.given.get(&claim.mac) == Some(&machine.digest())
         {
@@ -227,7 +223,7 @@ impl Book {
         }
         let before = self.given.given.clone();
         self.given.given.insert(claim.mac, wanted);
-        // The spec is not sent if this fails, so it must not count as given.
+        // If saving fails, the spec is not sent, so undo the in-memory change.
         self.save().inspect_err(|_| self.given.given = before)?;
         self.tickets.remove(&claim.mac);
         self.granted.extend(secret.map(|secret| (claim.mac, Granted { secret, until: now + VALID })));
@@ -239,10 +235,8 @@ fn hash(token: &str) -> [u8; 32] {
     Sha256::digest(token).into()
 }
 
-/// Reads a folder of node specs: `52:54:00:12:34:56.json`, or with `-` between the bytes, for the machine with that address.
-///
-/// # Errors
-/// The folder cannot be read, a name is not an address, or a file is not a node spec.
+/// Reads a directory of node specs. Each file is named after a MAC address, as in `52:54:00:12:34:56.json` or
+/// `52-54-00-12-34-56.json`.
 pub fn read_folder(folder: &Path) -> Result<Vec<Machine>, ServeError> {
     let failed = |path: &Path| {
         let path = path.to_owned();
@@ -257,7 +251,7 @@ pub fn read_folder(folder: &Path) -> Result<Vec<Machine>, ServeError> {
         let name = path.file_stem().unwrap_or_default().to_string_lossy().replace('-', ":");
         let mac: MacAddress = name.parse().map_err(|_| {
             ServeError::Input(format!(
-                "{}: a spec is named after its machine's hardware address, as 52-54-00-00-00-01.json",
+                "{}: the file must be named after the machine's MAC address, such as 52-54-00-00-00-01.json",
                 path.display()
             ))
         })?;
@@ -299,13 +293,13 @@ mod tests {
         assert_eq!(book.ticket(MAC, "a", now), Some(digest("one")));
         assert_eq!(book.claim(&claim("b"), None, now).unwrap(), Err(Refusal::Ticket));
         assert_eq!(book.claim(&claim("a"), None, now).unwrap(), Ok(machine("one")));
-        // The ticket was used; another one does not help, also after a restart.
+        // The ticket is used up, and a new ticket does not help, even after a restart.
         assert_eq!(book.claim(&claim("a"), None, now).unwrap(), Err(Refusal::Ticket));
         for mut book in [book, open(&[])] {
             book.issue(MAC, "c", now);
             assert_eq!(book.claim(&claim("c"), None, now).unwrap(), Err(Refusal::Given));
         }
-        // Unless the operator says so, or it is another spec.
+        // The operator can allow another delivery, and a changed spec can be claimed again.
         let mut book = open(&[MAC]);
         book.commit().unwrap();
         book.issue(MAC, "d", now);
@@ -326,7 +320,7 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(book.claim(&claim("a"), Some("secret"), now).unwrap(), Ok(machine("one")));
         }
-        // An eavesdropper has the ticket, but not the secret.
+        // An eavesdropper knows the ticket but not the secret.
         for secret in [None, Some("guess")] {
             assert_eq!(book.claim(&claim("a"), secret, now).unwrap(), Err(Refusal::Ticket));
         }
@@ -345,7 +339,7 @@ mod tests {
         assert_eq!(arguments(&book), "stead.state=new own all");
         book.issue(MAC, "a", now);
         book.claim(&claim("a"), None, now).unwrap().unwrap();
-        // A server that does not start changes nothing.
+        // Nothing changes unless the server starts and commits.
         drop(open(&[MAC]));
         assert_eq!(arguments(&open(&[])), "stead.state=existing own all");
         open(&[MAC]).commit().unwrap();
@@ -360,7 +354,7 @@ mod tests {
         book.issue(MAC, "a", now);
         assert_eq!(book.ticket(MAC, "a", now + VALID), None);
         assert_eq!(book.claim(&claim("a"), None, now + VALID).unwrap(), Err(Refusal::Ticket));
-        // An open book gives each time.
+        // An open inventory delivers the spec every time.
         for token in ["b", "c"] {
             book.issue(MAC, token, now);
             assert!(book.claim(&claim(token), None, now).unwrap().is_ok());
@@ -388,6 +382,6 @@ mod tests {
         assert_eq!(read_folder(dir.path()).unwrap()[0].node, "n1");
         assert!(Book::open([machine("a"), machine("b")].into(), &dir.path().join("g"), &[], true).is_err());
         write("node2.json", r#"{"schema":1,"cluster":"c","name":"n2"}"#);
-        assert!(read_folder(dir.path()).unwrap_err().to_string().contains("hardware address, as"));
+        assert!(read_folder(dir.path()).unwrap_err().to_string().contains("MAC address, such as"));
     }
 }

@@ -1,7 +1,7 @@
-//! ProxyDHCP: tells firmware what to boot, beside the network's own DHCP server, which gives the addresses (Intel's PXE specification 2.1,
-//! chapter 2.2.3).
+//! A proxyDHCP server (Intel PXE specification 2.1, section 2.2.3). It gives PXE firmware a boot file name, while the
+//! network's own DHCP server assigns the addresses.
 //!
-//! [`answer`] is pure; [`serve`] listens.
+//! [`answer`] builds replies without side effects, and [`serve`] runs the sockets.
 
 use crate::{Event, ServeError, Tell, tftp};
 use dhcproto::{
@@ -15,44 +15,43 @@ use std::{
 use stead_model::MacAddress;
 use tokio::net::UdpSocket;
 
-/// Where firmware asks everybody.
+/// The DHCP server port, which receives the firmware's broadcasts.
 const EVERYBODY: u16 = 67;
-/// Where it asks a boot server that has answered.
+/// The PXE boot server port, which receives the follow-up request.
 pub const BOOT_SERVER: u16 = 4011;
-/// Its own port.
 const CLIENT: u16 = 68;
-/// What firmware calls itself, and so do servers for it.
+/// The vendor class identifier used by both PXE clients and servers.
 const PXE: &[u8] = b"PXEClient";
-/// What iPXE says of itself.
+/// The user class that iPXE sends.
 const IPXE: &[u8] = b"iPXE";
-/// Vendor's options that say: boot the file that is named here, and do not ask further (PXE_DISCOVERY_CONTROL, bit 3).
+/// Vendor options that make the client boot the named file without further discovery (PXE_DISCOVERY_CONTROL, bit 3).
 const BOOT_THIS: [u8; 4] = [6, 1, 8, 255];
-/// Some firmware drops shorter messages, as BOOTP had them.
+/// Minimum BOOTP message size. Some firmware drops shorter messages.
 const LEAST_BYTES: usize = 300;
-/// Longest name of a file in a message.
+/// Maximum length of the boot file name field.
 const MOST_NAME: usize = 127;
 
-/// What is told.
+/// The boot information that the server offers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Offer {
-    /// This server.
+    /// This server's address.
     pub server: Ipv4Addr,
-    /// The address of iPXE's script.
+    /// The URL of the iPXE script.
     pub script: String,
 }
 
-/// What a message to this port is answered with: whose it is, the name of the file, and the answer. `None` for messages that are not
-/// firmware's.
+/// Builds the reply to a message received on `port`. Returns the client's MAC address, the boot file name and the
+/// encoded reply, or `None` if the message is not a PXE request.
 pub fn answer(message: &[u8], port: u16, offer: &Offer) -> Option<(MacAddress, String, Vec<u8>)> {
     let asked = Message::decode(&mut Decoder::new(message)).ok()?;
-    // Ethernet addresses only. The crate would panic at longer ones than there can be.
+    // Accept only Ethernet addresses. dhcproto panics if `hlen` exceeds the field's size.
     if asked.opcode() != Opcode::BootRequest || asked.hlen() != 6 {
         return None;
     }
     let mac = MacAddress(asked.chaddr().try_into().ok()?);
     let kind = match asked.opts().msg_type()? {
         MessageType::Discover => MessageType::Offer,
-        // By the other port it takes an address, which somebody else has to confirm.
+        // A request on port 67 asks for an address lease, which is the real DHCP server's job.
         MessageType::Request if port == BOOT_SERVER => MessageType::Ack,
         _ => return None,
     };
@@ -96,7 +95,7 @@ pub fn answer(message: &[u8], port: u16, offer: &Offer) -> Option<(MacAddress, S
     Some((mac, file.to_owned(), bytes))
 }
 
-/// iPXE for a kind of firmware (RFC 4578 and IANA's list): a BIOS, or UEFI on amd64, which was given two numbers.
+/// Returns the iPXE binary for a client architecture (RFC 4578 and the IANA registry). UEFI on amd64 has two numbers.
 fn program(architecture: u16) -> Option<&'static str> {
     match architecture {
         0 => Some(tftp::FOR_BIOS),
@@ -105,10 +104,7 @@ fn program(architecture: u16) -> Option<&'static str> {
     }
 }
 
-/// Answers firmware on an interface until it is dropped. `is_known` says which machines are answered.
-///
-/// # Errors
-/// It cannot listen.
+/// Answers PXE requests on an interface until the future is dropped. Only machines accepted by `is_known` get a reply.
 pub async fn serve(
     interface: &str,
     offer: Offer,
@@ -121,7 +117,7 @@ pub async fn serve(
         let listen = |source| ServeError::Listen { what: "UDP", address, source };
         let socket = UdpSocket::bind(address).await.map_err(listen)?;
         socket.set_broadcast(true).map_err(listen)?;
-        // What everybody is to hear goes where the question came from.
+        // Bind to the interface so that broadcast replies go out on the network that the request came from.
         socket.bind_device(Some(interface.as_bytes())).map_err(listen)?;
         sockets.push(socket);
     }
@@ -142,7 +138,7 @@ async fn answer_on(
 ) {
     let mut message = [0; 1500];
     loop {
-        // An error is about an answer that could not be delivered.
+        // A receive error refers to an earlier reply that could not be delivered, so ignore it.
         let Ok((length, from)) = socket.recv_from(&mut message).await else { continue };
         let Some((mac, file, bytes)) = answer(&message[..length], port, offer) else { continue };
         if !is_known(mac) {
@@ -154,7 +150,7 @@ async fn answer_on(
     }
 }
 
-/// Who has no address yet hears what everybody does.
+/// Sends a reply, by broadcast if the client has no address yet.
 async fn reply(socket: &UdpSocket, from: SocketAddr, bytes: &[u8]) -> io::Result<()> {
     let to = match from {
         SocketAddr::V4(from) if !from.ip().is_unspecified() => SocketAddr::V4(from),
@@ -207,10 +203,10 @@ mod tests {
             let message = Message::decode(&mut Decoder::new(&bytes)).unwrap();
             assert_eq!(message.opts().msg_type(), Some(MessageType::Offer));
             assert_eq!((message.xid(), message.siaddr()), (7, offer().server));
-            // It gives no address.
+            // The offer assigns no address.
             assert!(message.yiaddr().is_unspecified() && bytes.len() >= 300);
         }
-        // An ARM board.
+        // An ARM client is not supported.
         assert_eq!(answer(&discover(&[class(), architecture(11)]), EVERYBODY, &offer()), None);
     }
 
@@ -222,7 +218,7 @@ mod tests {
         let mut long_address = discover(&[class()]);
         long_address[2] = 200;
         assert_eq!(answer(&long_address, EVERYBODY, &offer()), None);
-        // It takes the address that it was given.
+        // A lease request is only answered on the boot server port.
         let request = message(MessageType::Request, &[class()]);
         assert_eq!(answer(&request, EVERYBODY, &offer()), None);
         assert!(answer(&request, BOOT_SERVER, &offer()).is_some());

@@ -1,48 +1,38 @@
-//! Why the server cannot run.
+//! The error type of the netboot server.
 
 use std::{io, net::SocketAddr, path::PathBuf};
 use stead_agent::{pki::PkiError, tls::TlsError};
 use stead_image::ImageError;
 use stead_model::{Failure, FailureKind, MacAddress};
 
-/// An error of this crate.
+/// An error that prevents the netboot server from running.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// Somebody else listens there, or it is not this host's.
+    /// The port is in use, or the address does not belong to this host.
     #[error("cannot listen on {what} {address}")]
     Listen {
-        /// `TCP`, `UDP`.
+        /// `TCP` or `UDP`.
         what: &'static str,
-        /// Where.
         address: SocketAddr,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// A file operation failed.
     #[error("cannot {what} {path}")]
     File {
-        /// A verb.
         what: &'static str,
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// Something that the user gave is wrong.
+    /// An argument or input file is invalid.
     #[error("{0}")]
     Input(String),
-    /// Two machines have one address.
-    #[error("{0} is the address of two machines")]
+    #[error("two machines have the MAC address {0}")]
     Twice(MacAddress),
-    /// The image cannot be served.
     #[error(transparent)]
     Image(#[from] ImageError),
-    /// No certificate can be made.
     #[error(transparent)]
     Certificate(#[from] PkiError),
-    /// It cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
@@ -58,13 +48,13 @@ impl Failure for ServeError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Listen { address, source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
-                Some(format!("port {} is for root: run it as root, or leave it out", address.port()))
+                Some(format!("port {} requires root; run as root, or disable the service that uses this port", address.port()))
             }
             Self::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => Some(
-                "`ss -lntup` shows who listens there; a DHCP server on this host takes port 67".to_owned(),
+                "run `ss -lntup` to see which process is using the port; a DHCP server on this host would use port 67".to_owned(),
             ),
             Self::File { path, .. } if path.starts_with(crate::tftp::FOLDER) => {
-                Some("iPXE comes with the package ipxe: apt-get install ipxe".to_owned())
+                Some("install iPXE with `apt-get install ipxe`".to_owned())
             }
             Self::Image(source) => source.hint(),
             _ => None,

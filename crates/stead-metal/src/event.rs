@@ -1,58 +1,48 @@
-//! What happens to machines, for people and programs.
+//! Events that the netboot server reports about booting machines.
 
 use serde::Serialize;
 use std::{fmt, net::IpAddr, sync::Arc};
 use stead_model::MacAddress;
 
-/// Gets every event.
+/// A callback that receives every event.
 pub type Tell = Arc<dyn Fn(Event) + Send + Sync>;
 
-/// An event.
+/// A step in a machine's network boot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum Event {
-    /// A machine that nobody has named wants to boot.
+    /// A machine that is not in the inventory tried to boot.
     Stranger {
-        /// Its address.
         mac: MacAddress,
     },
-    /// Firmware got iPXE's name, or the address of its script.
+    /// The firmware was offered the iPXE binary, or iPXE was offered its script.
     Offered {
-        /// The machine.
         mac: MacAddress,
-        /// What.
+        /// The boot file name or script URL.
         file: String,
     },
-    /// A machine got its script.
+    /// A machine fetched its iPXE script.
     Booting {
-        /// The machine.
         mac: MacAddress,
-        /// Its node.
         node: String,
     },
-    /// It begins to load the image.
+    /// A machine started downloading the image.
     Loading {
-        /// The machine.
         mac: MacAddress,
-        /// Its node.
         node: String,
     },
-    /// Its spec was given out.
+    /// A machine's spec was delivered.
     Claimed {
-        /// The machine.
         mac: MacAddress,
-        /// Its node.
         node: String,
-        /// Who got it: the machine, unless somebody was faster.
+        /// The address that received the spec. It is not the machine's if another host used the ticket first.
         to: IpAddr,
     },
-    /// Somebody asked for a spec and did not get it.
+    /// A claim for a spec was rejected.
     Refused {
-        /// For which machine.
         mac: MacAddress,
-        /// Who.
+        /// The address that sent the claim.
         from: IpAddr,
-        /// Why not.
         why: String,
     },
 }
@@ -60,12 +50,12 @@ pub enum Event {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Stranger { mac } => write!(f, "{mac}  is not known: add it and restart `stead serve`"),
-            Self::Offered { mac, file } => write!(f, "{mac}  was sent to {file}"),
-            Self::Booting { mac, node } => write!(f, "{mac}  boots as {node}"),
-            Self::Loading { mac, node } => write!(f, "{mac}  {node} loads its image"),
-            Self::Claimed { mac, node, to } => write!(f, "{mac}  {node} has its spec, at {to}"),
-            Self::Refused { mac, from, why } => write!(f, "{mac}  the spec was refused to {from}: {why}"),
+            Self::Stranger { mac } => write!(f, "{mac}  unknown machine; add it and restart `stead serve`"),
+            Self::Offered { mac, file } => write!(f, "{mac}  offered {file}"),
+            Self::Booting { mac, node } => write!(f, "{mac}  booting as {node}"),
+            Self::Loading { mac, node } => write!(f, "{mac}  {node} is downloading its image"),
+            Self::Claimed { mac, node, to } => write!(f, "{mac}  {node} received its spec at {to}"),
+            Self::Refused { mac, from, why } => write!(f, "{mac}  rejected a spec request from {from}: {why}"),
         }
     }
 }

@@ -1,13 +1,13 @@
-//! Boots bare machines over the network: HTTP for iPXE, TFTP and proxyDHCP for firmware that knows less, and a node spec for each
-//! machine that it knows, once.
+//! Boots bare-metal machines over the network: HTTP for iPXE, TFTP and proxyDHCP for plain PXE firmware, and one-time
+//! delivery of each machine's node spec.
 //!
 //! ```text
-//! firmware ──DHCP──▶ address (somebody else's) and the name of iPXE ([`dhcp`])
+//! firmware ──DHCP──▶ an address (from the network's DHCP server) and the iPXE file name ([`dhcp`])
 //!          ──TFTP──▶ iPXE ([`tftp`])
-//! iPXE     ──HTTP──▶ script, kernel, initrd with the image and a ticket ([`web`])
-//! node     ──TLS───▶ its spec, for the ticket ([`book`])
+//! iPXE     ──HTTP──▶ script, kernel, and an initrd with the image and a ticket
+//! node     ──TLS───▶ its spec, in exchange for the ticket
 //! ```
-//! Does not give addresses, know clusters, or make specs: whoever starts it says which machine gets which.
+//! The server does not assign addresses or generate specs. The caller supplies the spec for each machine.
 
 pub mod book;
 pub mod dhcp;

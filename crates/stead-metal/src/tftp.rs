@@ -1,6 +1,7 @@
-//! TFTP for the two programs that firmware loads by it: iPXE, which speaks HTTP (RFC 1350, with the options of RFC 2347 to 2349).
+//! A read-only TFTP server for the two iPXE binaries (RFC 1350, with the options of RFCs 2347 to 2349). iPXE then
+//! switches to HTTP.
 //!
-//! Reading only, and only these files. [`Request::parse`] and [`Transfer`] are pure.
+//! [`Request::parse`] and [`Transfer`] have no side effects.
 
 use crate::ServeError;
 use std::{
@@ -13,42 +14,40 @@ use std::{
 };
 use tokio::{net::UdpSocket, sync::Semaphore, time::timeout};
 
-/// Where the package `ipxe` has them.
+/// Where Debian's `ipxe` package installs the binaries.
 pub const FOLDER: &str = "/usr/lib/ipxe";
-/// For a BIOS: uses the network card by the firmware's own driver.
+/// iPXE for BIOS. It uses the firmware's own network driver (UNDI).
 pub const FOR_BIOS: &str = "undionly.kpxe";
-/// For UEFI on amd64.
+/// iPXE for UEFI on amd64.
 pub const FOR_UEFI: &str = "ipxe.efi";
 
 const PORT: u16 = 69;
-/// Bytes of a block, unless another size was agreed on.
+/// Block size in bytes, unless the client negotiates another.
 const USUAL_BLOCK: usize = 512;
-/// What an Ethernet frame takes, without its headers.
+/// The largest block that fits in one Ethernet frame.
 const LARGEST_BLOCK: usize = 1468;
-/// Transfers at once.
 const MOST: usize = 64;
-/// Time for an acknowledgement, and how often a block is sent again.
+/// How long to wait for an acknowledgement before retransmitting.
 const PATIENCE: Duration = Duration::from_secs(1);
 const TRIES: u32 = 6;
 
-/// A request to read a file.
+/// A read request (RRQ).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// Its name.
     pub file: String,
-    /// The size of blocks that is asked for.
+    /// The requested `blksize` option.
     pub block: Option<usize>,
-    /// Whether the file's size is asked for.
+    /// Whether the client sent the `tsize` option.
     pub wants_size: bool,
 }
 
 impl Request {
-    /// Reads a packet; `None` for any other.
+    /// Parses a read request. Returns `None` for any other packet.
     pub fn parse(packet: &[u8]) -> Option<Self> {
         let texts = packet.strip_prefix(&[0, 1])?.strip_suffix(&[0])?;
         let mut texts = texts.split(|byte| *byte == 0).map(std::str::from_utf8);
         let (file, mode) = (texts.next()?.ok()?, texts.next()?.ok()?);
-        // `netascii` would change what is sent.
+        // `netascii` mode would alter the binary.
         if !mode.eq_ignore_ascii_case("octet") {
             return None;
         }
@@ -64,19 +63,18 @@ impl Request {
     }
 }
 
-/// A file on its way.
+/// The state of one file transfer.
 #[derive(Debug)]
 pub struct Transfer {
     file: Arc<Vec<u8>>,
     block: usize,
-    /// The answer to the options, if there were some.
+    /// The option acknowledgement (OACK), until the client has acknowledged it.
     agreed: Option<Vec<u8>>,
-    /// Blocks that have arrived.
+    /// Number of blocks that the client has acknowledged.
     done: usize,
 }
 
 impl Transfer {
-    /// Begins one.
     pub fn new(request: &Request, file: Arc<Vec<u8>>) -> Self {
         let block = request.block.map(|size| size.min(LARGEST_BLOCK));
         let mut agreed = vec![0, 6];
@@ -91,7 +89,8 @@ impl Transfer {
         Self { file, block: block.unwrap_or(USUAL_BLOCK), agreed, done: 0 }
     }
 
-    /// The packet that is next; `None` once all has arrived. The last block is a short one.
+    /// Returns the next packet to send, or `None` once the transfer is complete. The last block is shorter than the
+    /// block size.
     pub fn next(&self) -> Option<Vec<u8>> {
         if let Some(agreed) = &self.agreed {
             return Some(agreed.clone());
@@ -101,17 +100,17 @@ impl Transfer {
             return None;
         }
         let bytes = &self.file[from..self.file.len().min(from + self.block)];
-        // The number begins again at 0 after 65,535.
+        // The block number wraps to 0 after 65,535.
         let [.., high, low] = (self.done + 1).to_be_bytes();
         let mut packet = vec![0, 3, high, low];
         packet.extend_from_slice(bytes);
         Some(packet)
     }
 
-    /// Takes a packet of the other side.
+    /// Processes a packet from the client.
     pub fn take(&mut self, packet: &[u8]) -> Heard {
         let [0, 4, high, low, ..] = packet else {
-            // An error, or nonsense: a repeated request comes from another port.
+            // An error packet or a malformed one. A repeated request would arrive on another port.
             return Heard::End;
         };
         let number = u16::from_be_bytes([*high, *low]);
@@ -126,24 +125,21 @@ impl Transfer {
     }
 }
 
-/// What a packet of the other side means.
+/// The meaning of a packet from the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Heard {
-    /// The last packet has arrived: it is the next one's turn.
+    /// The client acknowledged the last packet, so the next one can be sent.
     Arrival,
-    /// An older one has arrived once more. Who answers that sends everything twice from then on.
+    /// A duplicate acknowledgement. Responding to it would double all further traffic (Sorcerer's Apprentice syndrome).
     Nothing,
-    /// It wants no more.
+    /// The client aborted the transfer.
     End,
 }
 
 /// The served files, by name.
 pub type Files = BTreeMap<&'static str, Arc<Vec<u8>>>;
 
-/// The files, read once: each has a megabyte at most.
-///
-/// # Errors
-/// One is missing.
+/// Reads both iPXE binaries into memory. Each is at most a megabyte.
 pub fn files(folder: &Path) -> Result<Files, ServeError> {
     let read = |name: &'static str| {
         let path = folder.join(name);
@@ -153,10 +149,7 @@ pub fn files(folder: &Path) -> Result<Files, ServeError> {
     [FOR_BIOS, FOR_UEFI].into_iter().map(read).collect()
 }
 
-/// Serves the files until it is dropped.
-///
-/// # Errors
-/// It cannot listen.
+/// Serves the files until the future is dropped.
 pub async fn serve(listen: IpAddr, files: Files) -> Result<(), ServeError> {
     let address = SocketAddr::new(listen, PORT);
     let socket = UdpSocket::bind(address).await.map_err(|source| ServeError::Listen {
@@ -169,7 +162,7 @@ pub async fn serve(listen: IpAddr, files: Files) -> Result<(), ServeError> {
     loop {
         let Ok((length, from)) = socket.recv_from(&mut packet).await else { continue };
         let Some(request) = Request::parse(&packet[..length]) else { continue };
-        // Some firmware names a path.
+        // Some firmware requests a path, so use only the file name.
         let name = request.file.rsplit(['/', '\\']).next().unwrap_or_default();
         let Some(file) = files.get(name) else {
             let _ = socket.send_to(b"\0\x05\0\x01no such file\0", from).await;
@@ -200,11 +193,11 @@ async fn send(listen: IpAddr, to: SocketAddr, mut transfer: Transfer) -> io::Res
     Ok(())
 }
 
-/// Waits for news of the other side.
+/// Waits for a client packet that is not a duplicate.
 async fn hear(socket: &UdpSocket, transfer: &mut Transfer) -> Heard {
     let mut packet = [0; 600];
     loop {
-        // Nobody listens there any more.
+        // The client has closed its port.
         let Ok(length) = socket.recv(&mut packet).await else { return Heard::End };
         match transfer.take(&packet[..length]) {
             Heard::Nothing => {}
@@ -223,7 +216,7 @@ mod tests {
         let packet = b"\0\x01ipxe.efi\0octet\0tsize\x000\0BLKSIZE\x001468\0windowsize\x004\0";
         let request = Request::parse(packet).unwrap();
         assert_eq!(request, Request { file: "ipxe.efi".into(), block: Some(1468), wants_size: true });
-        assert_eq!(Request::parse(b"\0\x02ipxe.efi\0octet\0"), None, "it writes");
+        assert_eq!(Request::parse(b"\0\x02ipxe.efi\0octet\0"), None, "write requests are not supported");
         assert_eq!(Request::parse(b"\0\x01ipxe.efi\0netascii\0"), None);
     }
 
@@ -236,7 +229,7 @@ mod tests {
         assert_eq!(transfer.next().unwrap().len(), 4 + 1468);
         assert_eq!(transfer.take(&[0, 4, 0, 1]), Heard::Arrival);
         assert_eq!(transfer.take(&[0, 4, 0, 1]), Heard::Nothing);
-        // A file that ends with a whole block has an empty one behind it.
+        // If the file size is a multiple of the block size, an empty block ends the transfer.
         assert_eq!(transfer.next().unwrap(), [0, 3, 0, 2]);
         assert_eq!(transfer.take(&[0, 4, 0, 2]), Heard::Arrival);
         assert_eq!(transfer.next(), None);
@@ -244,7 +237,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever gets lost or comes twice, the other side has the file in the end.
+        /// The client receives the complete file despite lost and duplicated packets.
         #[test]
         fn every_file_arrives(length in 0usize..5000, lost in proptest::collection::vec(any::<bool>(), 64)) {
             let file: Vec<u8> = (0..length).map(|n| n as u8).collect();

@@ -1,6 +1,6 @@
-//! One port for everything that machines ask: what anybody may have by plain HTTP, and specs by TLS.
+//! The netboot HTTP server. One port serves public files over plain HTTP and node specs over TLS.
 //!
-//! Owns connections and answers. What may be given to whom is the [`Book`]'s.
+//! This module handles connections and routing. The [`Inventory`] decides which machine may receive what.
 
 use crate::{Book, Event, ServeError, Tell, dhcp, tftp};
 use bytes::Bytes;
@@ -39,58 +39,56 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// Connections at once: a rack boots together.
+/// Maximum concurrent connections, sized for a whole rack booting at once.
 const MOST: usize = 512;
-/// Connections of one address. Firmware has one or two.
+/// Maximum connections per client address. Firmware opens one or two.
 const MOST_OF_ONE: usize = 32;
-/// A machine that takes nothing for so long has given up, in milliseconds.
+/// How long a client may stop accepting data before it is disconnected, in milliseconds.
 const STALLED_MS: u32 = 60_000;
-/// Time for a handshake and for the head of a request.
+/// Timeout for the TLS handshake and for reading request headers.
 const HEAD: Duration = Duration::from_secs(20);
-/// Pause after a connection could not be taken, as when there are no descriptors.
+/// Delay after a failed `accept`, for example when file descriptors run out.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Longest claim, in bytes.
 const MOST_CLAIM: usize = 4096;
-/// Pieces in which an image is sent.
+/// Chunk size for streaming an image.
 const PIECE: usize = 256 << 10;
-/// First byte of a TLS connection: a handshake.
+/// The first byte of a TLS connection: the handshake record type.
 const TLS: u8 = 0x16;
-/// How often a machine that is not known asks again.
+/// How often an unknown machine retries, in seconds.
 const AGAIN_S: u32 = 10;
 
-/// What the server does besides giving images and specs.
+/// Configuration of the netboot server.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Where it listens.
     pub listen: SocketAddr,
-    /// Arguments for the machines' kernel.
+    /// Kernel arguments for all machines.
     pub arguments: String,
-    /// Whether machines that are not known get no answer at all.
+    /// Whether unknown machines are ignored instead of being asked to retry.
     pub is_strict: bool,
-    /// Whether iPXE is given out by TFTP.
+    /// Whether to serve iPXE over TFTP.
     pub tftp: bool,
-    /// The interface on which firmware is told what to boot.
+    /// The interface to run proxyDHCP on.
     pub proxy_dhcp: Option<String>,
 }
 
 impl Settings {
-    /// The interface for proxyDHCP, and the address that it announces.
+    /// Returns the proxyDHCP interface and the address to announce on it.
     fn proxy(&self) -> Result<Option<(String, Ipv4Addr)>, ServeError> {
         let Some(interface) = &self.proxy_dhcp else { return Ok(None) };
-        // The kernel binds to all interfaces for an empty name, and truncates a long one.
+        // The kernel treats an empty name as all interfaces, and truncates a long name.
         if !(1..=15).contains(&interface.len()) {
-            return Err(ServeError::Input(format!("--proxy-dhcp: {interface:?} is not an interface name")));
+            return Err(ServeError::Input(format!("--proxy-dhcp: {interface:?} is not a valid interface name")));
         }
         match self.listen.ip() {
             IpAddr::V4(server) if !server.is_unspecified() => Ok(Some((interface.clone(), server))),
             _ => Err(ServeError::Input(
-                "--proxy-dhcp needs --listen with this host's IPv4 address on that interface".to_owned(),
+                "--proxy-dhcp requires --listen with this host's IPv4 address on that interface".to_owned(),
             )),
         }
     }
 }
 
-/// A part of the initrd that is the same for all machines.
+/// A piece of a response body that is shared by all machines.
 #[derive(Debug, Clone)]
 enum Part {
     Bytes(Bytes),
@@ -112,14 +110,14 @@ impl Part {
     }
 }
 
-/// The server.
+/// The netboot server.
 pub struct Server {
     shared: Arc<Shared>,
     listen: IpAddr,
     listener: TcpListener,
     acceptor: TlsAcceptor,
     tftp: Option<tftp::Files>,
-    /// The interface for proxyDHCP, and the address that it announces.
+    /// The proxyDHCP interface and the address to announce on it.
     proxy: Option<(String, Ipv4Addr)>,
 }
 
@@ -134,16 +132,14 @@ struct Shared {
     tell: Tell,
 }
 
-/// The book, whatever happened to who had it.
+/// Locks the inventory, ignoring poisoning.
 fn lock(book: &Mutex<Book>) -> MutexGuard<'_, Book> {
     book.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Server {
-    /// Listens, with an image whose files stay open: the store may lose them meanwhile.
-    ///
-    /// # Errors
-    /// The port is taken, or the image cannot be read.
+    /// Binds the HTTP port and opens the image's files. They stay open, so the image may be removed from the store
+    /// afterwards.
     pub async fn bind(
         settings: Settings,
         image: &Bare,
@@ -161,7 +157,7 @@ impl Server {
         let listen = |source| ServeError::Listen { what: "TCP", address, source };
         let listener = TcpListener::bind(address).await.map_err(listen)?;
         let port = listener.local_addr().map_err(listen)?.port();
-        // An authority that lives as long as this server, and signs for nobody else.
+        // Create a temporary CA that only signs this server's certificate.
         let now = SystemTime::now().into();
         let name = |e: stead_model::names::NameError| ServeError::Input(e.to_string());
         let ca = ClusterCa::create(&ClusterName::new("serve").map_err(name)?, now)?;
@@ -184,15 +180,11 @@ impl Server {
         Ok(Self { shared: Arc::new(shared), listen: address.ip(), listener, acceptor, tftp, proxy })
     }
 
-    /// The port that it listens on.
     pub fn port(&self) -> u16 {
         self.shared.port
     }
 
-    /// Serves until it is dropped.
-    ///
-    /// # Errors
-    /// It cannot listen for TFTP or DHCP.
+    /// Serves until the future is dropped. Fails if the TFTP or DHCP port cannot be bound.
     pub async fn run(self) -> Result<(), ServeError> {
         let Self { shared, listen, listener, acceptor, tftp, proxy } = self;
         let web = async {
@@ -214,7 +206,7 @@ impl Server {
 }
 
 async fn accept(listener: &TcpListener, acceptor: &TlsAcceptor, shared: &Arc<Shared>) {
-    // Each connection holds its address' count.
+    // Each connection holds a clone of its address's `Arc`, so the strong count is the number of connections.
     let mut open: BTreeMap<IpAddr, Arc<()>> = BTreeMap::new();
     loop {
         let Ok((stream, from)) = listener.accept().await else {
@@ -252,13 +244,12 @@ async fn connection(stream: TcpStream, from: IpAddr, acceptor: &TlsAcceptor, sha
     }
 }
 
-/// Who asks, and how.
+/// The client of a connection.
 #[derive(Debug, Clone, Copy)]
 struct Caller {
     from: IpAddr,
-    /// The address of this server that was asked.
+    /// The local address that the client connected to.
     own: SocketAddr,
-    /// By TLS.
     is_private: bool,
 }
 
@@ -274,25 +265,25 @@ async fn speak(stream: impl AsyncRead + AsyncWrite + Unpin + Send, caller: Calle
         .await;
 }
 
-/// What is asked for.
+/// A request path that the server recognises.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
-    /// `/boot.ipxe`: where every machine begins.
+    /// `/boot.ipxe`: the entry script for all machines.
     Begin,
-    /// `/machine/MAC`: the script of one.
+    /// `/machine/MAC`: one machine's script.
     Machine(MacAddress),
     /// `/kernel`
     Kernel,
-    /// `/initrd/MAC/TOKEN`: the image, and the machine's ticket.
+    /// `/initrd/MAC/TOKEN`: the image and the machine's ticket.
     Initrd(MacAddress, String),
     /// `/claim`
     Claim,
 }
 
 impl Route {
-    /// Reads a request line; `None` for what there is not.
+    /// Parses a method and path. Returns `None` for unknown routes.
     pub fn parse(method: &str, path: &str) -> Option<Self> {
-        // iPXE writes addresses in paths with `-`.
+        // iPXE writes MAC addresses in paths with hyphens.
         let mac = |text: &str| text.replace('-', ":").parse().ok();
         let parts: Vec<&str> = path.strip_prefix('/')?.split('/').collect();
         match (method, &parts[..]) {
@@ -315,7 +306,7 @@ impl Shared {
         let refused = |status| text(status, String::new());
         let route = Route::parse(request.method().as_str(), request.uri().path());
         match route {
-            // Only specs are private, and nothing else is asked for by TLS.
+            // Specs contain keys, so claims are only accepted over TLS.
             Some(Route::Claim) if caller.is_private => self.claim(request, caller).await,
             Some(Route::Begin) => text(StatusCode::OK, BEGIN.to_owned()),
             Some(Route::Machine(mac)) => self.script(mac),
@@ -355,7 +346,7 @@ impl Shared {
         text(StatusCode::OK, pxe::script("/kernel", &format!("/initrd/{address}/{token}"), &arguments))
     }
 
-    /// The archive with a machine's ticket, for the end of its initrd.
+    /// Builds the cpio archive with a machine's ticket, which is appended to its initrd.
     fn ticket(&self, mac: MacAddress, token: &str, server: SocketAddr) -> Option<Vec<u8>> {
         let book = lock(&self.book);
         let spec = book.ticket(mac, token, Instant::now())?;
@@ -402,31 +393,32 @@ impl Shared {
                 (self.tell)(Event::Refused { mac, from, why: stead_os::chain(&e) });
                 text(
                     StatusCode::INTERNAL_SERVER_ERROR,
-                    "the server cannot write down what it gives".to_owned(),
+                    "the server cannot record the delivery".to_owned(),
                 )
             }
         }
     }
 }
 
-/// The address that a request was sent to, by its own words: what leads there may change addresses.
+/// Returns the address in the request's Host header. It can differ from the local address behind NAT or port
+/// forwarding.
 fn asked_for(request: &Request<Incoming>) -> Option<IpAddr> {
     let host = request.headers().get(header::HOST)?.to_str().ok()?;
     host.parse::<SocketAddr>().map(|address| address.ip()).or_else(|_| host.parse()).ok()
 }
 
-/// Sends each machine to its own script.
+/// The entry script, which chains to the machine's own script.
 const BEGIN: &str = "#!ipxe\nchain --replace /machine/${mac:hexhyp}\n";
 
-/// The script of a machine that is not known: it waits until somebody names it.
+/// Returns the script for an unknown machine, which retries until the machine is added.
 fn stranger(mac: MacAddress) -> String {
     format!(
-        "#!ipxe\necho stead: machine {mac} is not known here: waiting\nsleep {AGAIN_S}\nchain --replace /machine/{}\n",
+        "#!ipxe\necho stead: unknown machine {mac}, waiting\nsleep {AGAIN_S}\nchain --replace /machine/{}\n",
         mac.to_string().replace(':', "-")
     )
 }
 
-/// 32 random bytes as text.
+/// Returns 32 random bytes as hex.
 fn token() -> io::Result<String> {
     let mut bytes = [0; 32];
     getrandom(&mut bytes, GetRandomFlags::empty())?;
@@ -440,14 +432,14 @@ fn text(status: StatusCode, text: String) -> Response<Body> {
     response
 }
 
-/// Sends parts one after the other. Their size is known, so that a machine sees when something is missing.
+/// Streams the parts in order, with a Content-Length so that the client can detect truncation.
 fn send(parts: Vec<Part>, method: &Method) -> Response<Body> {
     let size: u64 = parts.iter().map(Part::size).sum();
     let body = if method == Method::HEAD {
         Full::default().map_err(|never| match never {}).boxed_unsync()
     } else {
         let (pieces, receiver) = mpsc::channel(2);
-        // Reading may wait for a disk; the thread ends with the connection.
+        // Disk reads can block, so use a thread. It exits when the connection closes.
         tokio::task::spawn_blocking(move || read(&parts, &pieces));
         StreamBody::new(Pieces(receiver)).boxed_unsync()
     };
@@ -484,7 +476,7 @@ fn read(parts: &[Part], pieces: &mpsc::Sender<Sent>) {
     }
 }
 
-/// What a thread reads, as a stream.
+/// Adapts the reader thread's channel to a `Stream`.
 struct Pieces(mpsc::Receiver<Sent>);
 
 impl futures_util::Stream for Pieces {
@@ -514,7 +506,7 @@ mod tests {
         ] {
             assert_eq!(Route::parse(method, path), route, "{method} {path}");
         }
-        // As the script says it.
+        // The path in the generated script must be a valid route.
         let script = pxe::script("/kernel", "/initrd/52-54-00-00-00-01/ab", "");
         let initrd = script.lines().find_map(|line| line.strip_prefix("initrd --name initrd ")).unwrap();
         assert!(Route::parse("GET", initrd).is_some());

@@ -1,4 +1,5 @@
-//! What can be typed. Here: the options of every verb, and the list of verbs; each verb's own arguments are in its file.
+//! The top-level command line: global options, the list of commands, and dispatch. Each command's arguments are in its
+//! own file.
 
 use crate::{
     Context, Output, Terminals,
@@ -15,44 +16,42 @@ use stead_cluster::{Host, Layout};
 use stead_machine::session;
 use stead_model::text::excerpt;
 
-/// Where images and clusters are kept when nobody says otherwise.
+/// The default state directory.
 const STATE_DIR: &str = "/var/lib/stead";
-/// Where an ordinary user's machines without a cluster are kept, below their home directory.
+/// The default state directory of a rootless user, relative to their home directory.
 const STATE_AT_HOME: &str = ".local/state/stead";
 
-/// A verb: its arguments, and what it does with them.
+/// A command, implemented by the struct that holds its arguments.
 pub trait Run: Sized {
-    /// Does it.
     fn run(self, app: &App) -> Result<Exit>;
 }
 
-/// For verbs with many arguments, which would make the list of verbs as large.
+/// Lets commands with many arguments be boxed, to keep the command enum small.
 impl<T: Run> Run for Box<T> {
     fn run(self, app: &App) -> Result<Exit> {
         (*self).run(app)
     }
 }
 
-/// The exit code of a verb that was carried out. Failures have their own: [`stead_model::FailureKind::exit_code`].
+/// The exit code of a command that ran to completion. Errors use [`stead_model::FailureKind::exit_code`] instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Exit(pub u8);
 
 impl Exit {
     pub const SUCCESS: Self = Self(0);
-    /// The answer is no: a check failed, something was left undone.
+    /// The command ran, but a check failed or some work was left undone.
     pub const FAILURE: Self = Self(1);
 
-    /// Success if it holds.
     pub fn success_if(it_holds: bool) -> Self {
         if it_holds { Self::SUCCESS } else { Self::FAILURE }
     }
 }
 
-/// Lists verbs: the enum of them and the call of the one that was typed. A verb is a type with clap's `Args` and [`Run`].
+/// Declares a subcommand enum and its dispatch. Each variant holds a type that implements clap's `Args` and [`Run`].
 macro_rules! verb_list {
     ($($verb:ident($arguments:ty)),+ $(,)?) => {
         #[derive(Debug, clap::Subcommand)]
-        // Only what is typed is looked at: all of it takes longer than most verbs.
+        // Build only the selected subcommand: building all of them takes longer than most commands run.
         #[command(defer = true)]
         pub enum Verb { $($verb($arguments),)+ }
 
@@ -65,7 +64,7 @@ macro_rules! verb_list {
 }
 pub(crate) use verb_list;
 
-// In the order of the help. How to add one: docs/extending.md.
+// Listed in help order. See docs/extending.md for how to add a command.
 verb_list! {
     Image(verbs::image::Image),
     Up(verbs::up::Up),
@@ -108,7 +107,8 @@ verb_list! {
 }
 
 impl Verb {
-    /// Whether this may deal with nodes of clusters: an ordinary user does that in a session, where networks can be made.
+    /// Returns whether the command may access cluster nodes. A rootless user then joins a session, whose user namespace
+    /// allows creating networks.
     fn in_session(&self) -> bool {
         if let Self::Image(image) = self {
             return image.is_for_cluster();
@@ -132,21 +132,21 @@ impl Verb {
     }
 }
 
-/// Small immutable Linux nodes, and clusters of them, by one command.
+/// Build small immutable Linux nodes and run clusters of them.
 ///
-/// A recipe becomes an image (`stead image build`), an image boots as machines in namespaces or QEMU, machines become
-/// a cluster with a real Incus, LXD or Kubernetes on it (`stead up`).
+/// `stead image build` builds an image from a recipe. `stead up` boots the image in namespaces or VMs and joins the
+/// nodes into an Incus, LXD or Kubernetes cluster.
 #[derive(Debug, Parser)]
 #[command(name = "stead", version, propagate_version = true, max_term_width = 110)]
 pub struct Cli {
-    /// Where images and clusters are kept [default: $STEAD_STATE_DIR, else /var/lib/stead]
+    /// Directory for images and cluster state [default: $STEAD_STATE_DIR, or /var/lib/stead]
     #[arg(long, global = true, display_order = 900, value_hint = ValueHint::DirPath, value_name = "DIR")]
     state_dir: Option<PathBuf>,
     #[command(subcommand)]
     verb: Verb,
 }
 
-/// Everything a verb works with besides its arguments.
+/// The environment that a command runs in.
 #[derive(Debug)]
 pub struct App {
     pub context: Context,
@@ -155,12 +155,13 @@ pub struct App {
 }
 
 impl App {
-    /// Runs a future to its end. One thread: everything here waits, nothing computes.
+    /// Runs a future to completion on a single-threaded runtime. Commands are I/O-bound, so one thread is enough.
     pub fn wait<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         runtime()?.block_on(future)
     }
 
-    /// As [`App::wait`], without waiting for what the future leaves behind: a read of standard input may never end.
+    /// Like [`App::block_on`], but does not wait for leftover blocking tasks, such as a read of stdin that may never
+    /// return.
     pub fn wait_and_leave<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         let runtime = runtime()?;
         let result = runtime.block_on(future);
@@ -169,23 +170,23 @@ impl App {
     }
 }
 
-/// Joins the session of an ordinary user, whose own directory this is. It is made for a new cluster, and when there are clusters
-/// already: after a reboot, they have none.
+/// Joins the rootless user's session in `own`, starting it if necessary. Does nothing for root, or if there are no
+/// clusters and none is being created.
 pub fn join_session(context: &Context, own: &Path, is_new: bool) -> Result<()> {
     let has_clusters = || Layout::list(own).is_ok_and(|clusters| !clusters.is_empty());
     if context.is_root || !(is_new || has_clusters()) {
         return Ok(());
     }
     session::join(&context.exe, &own.join("session")).map_err(|e| {
-        let why = format!("cannot make networks as an ordinary user: {e}");
+        let why = format!("cannot create networks as a non-root user: {e}");
         Error::failed_hint(
             why,
-            "run it as root, or allow user namespaces (`sysctl user.max_user_namespaces`)",
+            "run as root, or enable user namespaces (`sysctl user.max_user_namespaces`)",
         )
     })
 }
 
-/// The host, with what is this user's own below `own`.
+/// Returns the host paths, with this user's state under `own`.
 pub fn host(state_dir: PathBuf, own: &Path, context: &Context) -> Host {
     Host { state_dir, exe: context.exe.clone(), own: own.to_owned() }
 }
@@ -195,14 +196,14 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
 }
 
-/// Parses and runs; gives the exit code.
+/// Parses the arguments, runs the command and returns its exit code.
 pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
     let command = || match context.columns {
         Some(columns) => Cli::command().term_width(columns),
         None => Cli::command(),
     };
     let matches = command().try_get_matches_from(arguments).or_else(|_| {
-        // Help and hints have words of all verbs, which are made only now.
+        // Help and suggestions need the full command tree, so build it only now.
         let mut all = command();
         all.build();
         all.try_get_matches_from(arguments)
@@ -218,7 +219,7 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
     let state_dir = cli.state_dir.as_ref().or(context.state_dir.as_ref());
     let state_dir = context.absolute(state_dir.map_or(STATE_DIR.as_ref(), PathBuf::as_path));
     let own = match &context.home {
-        // Who may not write to the usual place keeps what is theirs at home.
+        // A rootless user cannot write to the default directory, so their state goes into their home.
         Some(home) if !context.is_root && state_dir == Path::new(STATE_DIR) => home.join(STATE_AT_HOME),
         _ => state_dir.clone(),
     };
@@ -235,7 +236,7 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
     }
 }
 
-/// Whether the verb that was typed has the flag `--json`, and it was given.
+/// Returns whether the selected command was given `--json`.
 fn wants_json(matches: &clap::ArgMatches) -> bool {
     match matches.subcommand() {
         Some((_, verb)) => wants_json(verb),
@@ -243,7 +244,7 @@ fn wants_json(matches: &clap::ArgMatches) -> bool {
     }
 }
 
-/// Prints what the parser says: help and versions on standard output, complaints on standard error.
+/// Prints the parser's output: help and version on stdout, errors on stderr.
 fn usage(error: &clap::Error, arguments: &[OsString], terminals: Terminals, output: &Output) -> u8 {
     let text = error.render();
     if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
@@ -251,11 +252,11 @@ fn usage(error: &clap::Error, arguments: &[OsString], terminals: Terminals, outp
         return output.print_raw(text).map_or(1, |()| 0);
     }
     let text = match error.kind() {
-        // The text is the help, and quotes no argument.
+        // This text is the help page and quotes no user input.
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => text.to_string(),
         _ => in_our_words(&excerpt(&text.to_string(), error::MAX_INPUT_MESSAGE_BYTES)),
     };
-    // What comes after `--` is another program's.
+    // Arguments after `--` belong to another program.
     if arguments.iter().take_while(|a| *a != "--").any(|a| a == "--json") {
         return error::report_usage(&text, output);
     }
@@ -263,7 +264,7 @@ fn usage(error: &clap::Error, arguments: &[OsString], terminals: Terminals, outp
     2
 }
 
-/// Rust's messages about numbers, which the parser quotes, in the words of a user.
+/// Replaces Rust's number parsing errors with wording that makes sense to users.
 fn in_our_words(text: &str) -> String {
     [
         ("invalid digit found in string", "not a whole number"),

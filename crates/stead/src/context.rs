@@ -1,4 +1,4 @@
-//! What the command takes from the process it runs in. The only file that reads the environment.
+//! Captures the process environment as a value. No other file in this crate reads it.
 
 use std::{
     io::{self, IsTerminal},
@@ -6,54 +6,46 @@ use std::{
 };
 use stead_model::text::Home;
 
-/// The process as the command sees it.
+/// The process environment that a command runs in.
 #[derive(Debug, Clone)]
 pub struct Context {
-    /// This program's file: supervisors are started from it.
+    /// The path of this executable, used to start supervisors.
     pub exe: PathBuf,
-    /// The working directory, absolute: what relative paths are relative to.
+    /// The absolute working directory.
     pub directory: PathBuf,
-    /// `STEAD_STATE_DIR`: where images and clusters are kept unless `--state-dir` says otherwise.
+    /// `STEAD_STATE_DIR`, the default for `--state-dir`.
     pub state_dir: Option<PathBuf>,
-    /// `HOME`: where the user's own files are.
+    /// `HOME`.
     pub home: Option<PathBuf>,
-    /// Where temporary files go.
     pub temp_dir: PathBuf,
-    /// `TERM`, which a shell on a node gets too.
+    /// `TERM`, which is passed on to shells on nodes.
     pub terminal_type: Option<String>,
-    /// `VISUAL`, or else `EDITOR`: the user's editor.
+    /// `VISUAL`, or else `EDITOR`.
     pub editor: Option<String>,
-    /// `SUDO_USER`, unless it is root: who called `sudo`.
+    /// `SUDO_USER`, unless it is root.
     pub sudo_user: Option<String>,
-    /// `SSH_AUTH_SOCK`: the socket of the caller's ssh agent.
+    /// `SSH_AUTH_SOCK`.
     pub ssh_agent: Option<PathBuf>,
-    /// Where podman, skopeo and Docker keep credentials for registries: `REGISTRY_AUTH_FILE` alone, or their usual files in
-    /// the order in which they count.
+    /// The registry credential files of podman, skopeo and Docker, in order of precedence. `REGISTRY_AUTH_FILE`
+    /// overrides all of them.
     pub registry_credentials: Vec<PathBuf>,
-    /// The effective user is root.
+    /// Whether the effective user is root.
     pub is_root: bool,
-    /// The standard streams that are terminals.
     pub terminals: Terminals,
-    /// The width of help; the terminal's when absent.
+    /// The width of help output. Defaults to the terminal's width.
     pub columns: Option<usize>,
 }
 
 /// Which of the standard streams are terminals.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Terminals {
-    /// Standard input.
     pub stdin: bool,
-    /// Standard output.
     pub stdout: bool,
-    /// Standard error.
     pub stderr: bool,
 }
 
 impl Context {
-    /// Reads it.
-    ///
-    /// # Errors
-    /// The program's file or the working directory has no path.
+    /// Reads the environment of this process. Fails if the executable's path is unavailable.
     pub fn of_this_process() -> io::Result<Self> {
         let text = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let path = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
@@ -81,7 +73,8 @@ impl Context {
         })
     }
 
-    /// A path as the user means it, made absolute; without `.` in it. Expands `~`, which a shell leaves in `--option=~/file`.
+    /// Makes a user-supplied path absolute and removes `.` components. Also expands `~`, which shells leave alone in
+    /// `--option=~/file`.
     pub fn absolute(&self, path: &Path) -> PathBuf {
         let mut path = path.to_owned();
         if let Some(home) = self.tilde(&self.directory) {
@@ -90,13 +83,14 @@ impl Context {
         self.directory.join(path).components().collect()
     }
 
-    /// What `~` stands for in paths relative to `base`. `None` without `HOME`, or if `base` has an entry named `~`.
+    /// Returns the expansion of `~` for paths relative to `base`, or `None` if `HOME` is unset or `base` contains an
+    /// entry named `~`.
     pub fn tilde(&self, base: &Path) -> Option<Home<'_>> {
         self.home.as_deref().filter(|_| !base.join("~").exists()).map(Home)
     }
 }
 
-/// The usual files with credentials for registries: podman's, then Docker's.
+/// Returns the default registry credential files: podman's, then Docker's.
 fn credentials(runtime: Option<PathBuf>, docker: Option<PathBuf>, home: Option<PathBuf>) -> Vec<PathBuf> {
     let podman = match runtime {
         Some(runtime) => runtime.join("containers"),

@@ -1,37 +1,33 @@
-//! The error of a command, and how it is printed.
+//! The error type of commands, and its text and JSON output.
 //!
-//! Owns the text for people, the object for programs, and the exit code. Does not own which errors are bad input or
-//! what their remedies are: each says so itself ([`stead_model::Failure`]).
+//! Each underlying error classifies itself and supplies its own hint through [`stead_model::Failure`].
 
 use crate::output::Output;
 use serde::Serialize;
 use std::fmt::Display;
 use stead_model::{Failure, FailureKind, text::excerpt};
 
-/// Limit on a message about bad input and on a hint, in bytes: they may quote the input.
+/// Size limit for bad-input messages and their hints, which may quote the input.
 pub const MAX_INPUT_MESSAGE_BYTES: usize = 2000;
-/// Limit on other messages, in bytes: they may end with the last lines of a console or a log.
+/// Size limit for other messages, which may include the last lines of a console or log.
 const MAX_MESSAGE_BYTES: usize = 32 << 10;
 
-/// The hint of every failure that has none of its own and is Stead's fault.
-const DEFECT: &str = "this is a defect of stead: please report it with the command and this message";
+/// The default hint for internal errors.
+const DEFECT: &str = "this is a bug in Stead; please report it with the command and this message";
 
-/// Result of a verb.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a verb ended early.
+/// Why a command did not complete.
 #[derive(Debug)]
 pub enum Error {
-    /// It failed.
     Failed {
-        /// What was being done, outermost first.
+        /// Context messages, outermost first.
         doing: Vec<String>,
-        /// Decided by whoever knows more than the error itself, as with a file that the user named.
+        /// Overrides the source's classification, for example when the file was named by the user.
         kind: Option<FailureKind>,
-        /// The error.
         source: Box<dyn Failure + Send + Sync>,
     },
-    /// Whoever read standard output has gone: there is nobody left to work for, and nothing to report.
+    /// Stdout was closed by its reader. The command exits silently.
     ReaderGone,
 }
 
@@ -41,7 +37,7 @@ impl<E: Failure + Send + Sync + 'static> From<E> for Error {
     }
 }
 
-/// An error that is only words, for what no crate below has a type for.
+/// An error that consists only of a message, for failures that have no type in a lower crate.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 struct Words {
@@ -62,28 +58,27 @@ impl Error {
     fn words(kind: FailureKind, text: impl Into<String>, hint: Option<String>) -> Self {
         Words { kind, text: text.into(), hint }.into()
     }
-    /// The request cannot be meant.
+    /// Creates an error for invalid input (exit code 2).
     pub fn bad_input(text: impl Into<String>) -> Self {
         Self::words(FailureKind::BadInput, text, None)
     }
-    /// As [`Error::bad_input`], and what to do instead.
+    /// Like [`Error::bad_input`], with a hint.
     pub fn bad_input_hint(text: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::words(FailureKind::BadInput, text, Some(hint.into()))
     }
-    /// It could not be done.
+    /// Creates an error for a runtime failure (exit code 1).
     pub fn failed(text: impl Into<String>) -> Self {
         Self::words(FailureKind::Failed, text, None)
     }
-    /// What failed, with its causes.
+    /// Returns the message, including its causes.
     pub fn message(&self) -> String {
         Report::of(self).map(|report| report.message).unwrap_or_default()
     }
-    /// The error that it was made from, if that has this type.
+    /// Downcasts the underlying error.
     pub fn source_as<E: std::error::Error + 'static>(&self) -> Option<&E> {
         let Self::Failed { source, .. } = self else { return None };
         (&**source as &(dyn std::error::Error + 'static)).downcast_ref()
     }
-    /// Whether the request is wrong.
     pub fn is_bad_input(&self) -> bool {
         match self {
             Self::Failed { kind, source, .. } => {
@@ -92,7 +87,7 @@ impl Error {
             Self::ReaderGone => false,
         }
     }
-    /// The same without what to do about it, where that can no longer be done.
+    /// Removes the hint, for cases where it no longer applies.
     pub fn without_hint(self) -> Self {
         match self {
             Self::Failed { source, .. } => {
@@ -101,21 +96,22 @@ impl Error {
             Self::ReaderGone => self,
         }
     }
-    /// As [`Error::failed`], and what to do about it.
+    /// Like [`Error::failed`], with a hint.
     pub fn failed_hint(text: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::words(FailureKind::Failed, text, Some(hint.into()))
     }
-    /// The user stopped it.
+    /// Creates an error for an interruption by the user (exit code 130).
     pub fn interrupted(text: impl Into<String>) -> Self {
         Self::words(FailureKind::Interrupted, text, None)
     }
 }
 
-/// Says what was being done when something failed.
+/// Adds context to errors.
 pub trait Doing<T> {
-    /// The context, a lowercase fragment.
+    /// Prefixes the error with a lower-case phrase, such as "cannot read the image".
     fn context(self, doing: impl Display) -> Result<T>;
-    /// As [`Doing::context`], for what the user named: the failure is bad input.
+    /// Like [`ResultExt::context`], but also classifies the error as bad input. Use it for files and ports that the
+    /// user named.
     fn named_by_user(self, doing: impl Display) -> Result<T>;
 }
 impl<T, E: Into<Error>> Doing<T> for std::result::Result<T, E> {
@@ -138,7 +134,7 @@ impl<T, E: Into<Error>> Doing<T> for std::result::Result<T, E> {
     }
 }
 
-/// An error as programs read it: the value of `error` in one line on standard error.
+/// The machine-readable form of an error, printed as one line of JSON on stderr.
 #[derive(Debug, Serialize)]
 struct Report {
     kind: FailureKind,
@@ -174,7 +170,7 @@ impl Report {
     }
 }
 
-/// Indents all lines after the first, so that a line break in a name cannot start a message of its own.
+/// Indents continuation lines, so that a newline in a name cannot forge a separate message.
 fn indented(text: &str) -> String {
     let indent = |(at, line): (usize, &str)| match at == 0 || line.starts_with(char::is_whitespace) {
         true => line.to_owned(),
@@ -183,12 +179,12 @@ fn indented(text: &str) -> String {
     text.split_inclusive('\n').enumerate().map(indent).collect()
 }
 
-/// Prints an error with its causes and its hint, and gives the exit code.
+/// Prints an error with its causes and hint, and returns the exit code.
 pub fn report(error: &Error, output: &Output, json: bool) -> u8 {
     Report::of(error).map_or(0, |report| report.print(output, json))
 }
 
-/// Prints, as programs read it, what the parser of arguments says in `text`.
+/// Prints an argument parsing error as JSON.
 pub fn report_usage(text: &str, output: &Output) -> u8 {
     let message = text.trim().strip_prefix("error: ").unwrap_or(text.trim()).to_owned();
     let kind = FailureKind::BadInput;
@@ -248,7 +244,7 @@ mod tests {
         })
     }
 
-    /// Each error with its exit code and what the user sees.
+    /// Snapshots the exit code and output of a sample of errors.
     #[test]
     fn exit_codes_and_hints() {
         let several = |errors: Vec<ClusterError>| ClusterError::Several(errors);

@@ -1,43 +1,42 @@
-//! Options for faults, shared by `net fault` and `switch fault`.
+//! Fault injection options, shared by `net fault` and `switch fault`.
 
 use clap::Args;
 use stead_model::faults::{Change, parse_percent, parse_rate, parse_time};
 
-/// Changes of a link's faults. Faults without an option stay as they are.
+/// Changes to a link's faults. Faults that are not mentioned stay unchanged.
 #[derive(Debug, Args)]
 #[group(id = "change", required = true, multiple = true)]
 pub struct FaultArgs {
-    /// How much later each frame arrives, as 20ms.
+    /// Delay each frame, for example by 20ms.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     delay: Option<u64>,
-    /// How much the delay of each frame may differ, up or down.
+    /// Vary each frame's delay by up to this much in either direction.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     jitter: Option<u64>,
-    /// The share of frames that are lost, as 1%.
+    /// Drop this percentage of frames, for example 1%.
     #[arg(long, value_name = "P%", value_parser = parse_percent)]
     loss: Option<f64>,
-    /// The share of frames that arrive twice.
+    /// Duplicate this percentage of frames.
     #[arg(long, value_name = "P%", value_parser = parse_percent)]
     duplicate: Option<f64>,
-    /// The share of frames that arrive 5 ms late, after those behind them.
+    /// Reorder this percentage of frames by delaying them 5 ms.
     #[arg(long, value_name = "P%", value_parser = parse_percent)]
     reorder: Option<f64>,
-    /// Bits a second that the link carries, as 10mbit. Frames that would wait longer than 200 ms are dropped.
+    /// Rate limit, for example 10mbit. Frames that would queue for more than 200 ms are dropped.
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     rate: Option<u64>,
-    /// Nothing arrives. The machine does not notice: its interface stays up.
+    /// Drop all frames. The machine's interface stays up.
     #[arg(long)]
     down: bool,
-    /// Ends --down.
+    /// Undo --down.
     #[arg(long, conflicts_with = "down")]
     up: bool,
-    /// Ends all faults but those of the other options.
+    /// Clear all existing faults before applying the other options.
     #[arg(long)]
     clear: bool,
 }
 
 impl FaultArgs {
-    /// The change as a value.
     pub fn change(&self) -> Change {
         Change {
             clear: self.clear,

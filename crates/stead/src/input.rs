@@ -1,6 +1,7 @@
-//! Reads the files that are named on the command line; `-` is standard input.
+//! Reads files named on the command line, where `-` means stdin.
 //!
-//! Owns their size limits (docs/limits.md) and makes every failure bad input. Does not own the formats.
+//! This module enforces the size limits in docs/limits.md and classifies every failure as bad input. Parsing is left to
+//! the caller.
 
 use crate::{
     cli::App,
@@ -11,7 +12,7 @@ use std::path::Path;
 use stead_files::input;
 use stead_model::{ClusterSpec, text::MAX_TEXT_BYTES};
 
-/// Limit on fleet snapshots, bootstrap scripts and the specs of supervisors, in bytes.
+/// Size limit for fleet snapshots, bootstrap scripts and supervisor specs.
 pub const MAX_LARGE_BYTES: u64 = 128 << 20;
 
 /// Reads a file of at most `limit` bytes.
@@ -23,24 +24,24 @@ pub fn read_bytes(app: &App, path: &Path, limit: u64) -> Result<Vec<u8>> {
     read.named_by_user(cannot_read(path))
 }
 
-/// Reads a text file of at most `limit` bytes. Returns the name that errors call it by, and the text.
+/// Reads a text file of at most `limit` bytes. Returns its display name and its content.
 pub fn read_text_within(app: &App, path: &Path, limit: u64) -> Result<(String, String)> {
     let text = input::decode(read_bytes(app, path, limit)?).named_by_user(cannot_read(path))?;
     Ok((path.display().to_string(), text))
 }
 
-/// As [`read_text_within`], with the limit for configuration files.
+/// Like [`read_text_within`], with the size limit for configuration files.
 pub fn read_text(app: &App, path: &Path) -> Result<(String, String)> {
     read_text_within(app, path, MAX_TEXT_BYTES as u64)
 }
 
-/// Reads a spec that another `stead` wrote.
+/// Reads a JSON spec that another `stead` process wrote.
 pub fn read_spec<T: DeserializeOwned>(app: &App, path: &Path) -> Result<T> {
     let (name, text) = read_text_within(app, path, MAX_LARGE_BYTES)?;
-    serde_json::from_str(&text).named_by_user(format!("cannot understand {name}"))
+    serde_json::from_str(&text).named_by_user(format!("cannot parse {name}"))
 }
 
-/// Parses the cluster file that [`read_text`] returned, expands `~` in its paths, and warns about keys without effect.
+/// Parses a cluster file, expands `~` in its paths, and warns about keys that have no effect.
 pub fn cluster_file(app: &App, name: &str, text: &str) -> Result<ClusterSpec> {
     let mut spec = ClusterSpec::from_yaml(name, text)?;
     let file = app.context.absolute(Path::new(name));

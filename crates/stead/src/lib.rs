@@ -1,8 +1,9 @@
-//! The `stead` command: small immutable Linux nodes and clusters of them.
+//! The `stead` command line.
 //!
-//! What was typed ([`cli`]) -> what it means ([`verbs`], one file each) -> the crate that does it. Owns arguments,
-//! rendering and exit codes: 0 done, 1 failed, 2 bad input, 130 interrupted; `exec` and `shell` pass the command's own
-//! code through. Takes its process (environment, streams, working directory) as values, so that tests run it in theirs.
+//! This crate parses arguments, calls the crates that do the work, and renders the results. Exit codes are 0 for
+//! success, 1 for a failure, 2 for bad input and 130 for an interruption; `exec` and `shell` pass on the remote
+//! command's exit code. The environment, streams and working directory are passed in as values, so that tests can run
+//! commands in-process.
 
 mod ansible;
 mod cli;
@@ -29,10 +30,10 @@ pub use output::{Captured, Output};
 use error::report;
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
-/// Runs the command of this process.
+/// Runs the command line of this process.
 pub fn main() -> ExitCode {
     stead_os::origin::set_umask();
-    // SAFETY: this is the beginning of the process, which has no other thread yet.
+    // SAFETY: the process has just started and has no other threads.
     #[allow(unsafe_code)]
     unsafe {
         stead_os::origin::extend_path();
@@ -45,15 +46,15 @@ pub fn main() -> ExitCode {
     })
 }
 
-/// The definition of the command line, with all commands and flags.
+/// Returns the clap definition of all commands and flags.
 pub fn command() -> clap::Command {
     <cli::Cli as clap::CommandFactory>::command()
 }
 
-/// Runs a command line, whose first word is the program's name, and gives the exit code.
+/// Runs a command line and returns its exit code. The first argument is the program name.
 pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, output: Output) -> u8 {
     let arguments: Vec<OsString> = arguments.into_iter().collect();
-    // A link with the name of one of OpenNebula's scripts is that script.
+    // When invoked through a symlink named after an OpenNebula script, act as that script.
     let called = arguments.first().map(PathBuf::from).unwrap_or_default();
     if let Some(script) = verbs::one::called_as(&called) {
         return verbs::one::run_as(script, called, &arguments[1..], context, output);
@@ -68,7 +69,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, outp
 mod tests {
     use std::{fs, path::Path};
 
-    /// Everything that a verb takes from its process it takes from the context: nothing reads it on the side.
+    /// Commands must take their environment from [`crate::Context`] and never read it directly.
     #[test]
     fn one_file_reads_the_environment() {
         fn visit(dir: &Path, found: &mut Vec<String>) {

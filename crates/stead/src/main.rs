@@ -1,4 +1,4 @@
-//! The `stead` command: see the library of the same name.
+//! The `stead` binary. All logic is in the library of the same name.
 
 use std::process::ExitCode;
 

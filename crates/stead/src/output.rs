@@ -1,4 +1,4 @@
-//! What people and programs get to see: streams, tables, JSON, sizes.
+//! Output streams, and formatting for tables, JSON and sizes.
 
 use crate::error::{Error, Result};
 use serde::Serialize;
@@ -9,14 +9,14 @@ use std::{
 };
 use stead_model::text::{one_line, printable};
 
-/// Standard output and standard error of a command. Cheap to clone.
+/// A command's stdout and stderr. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Output {
     out: Stream,
     err: Stream,
 }
 
-/// One of them.
+/// A shared output stream.
 #[derive(Clone)]
 pub struct Stream(Arc<Mutex<dyn Write + Send>>);
 
@@ -41,7 +41,7 @@ impl Stream {
     }
 }
 
-/// What a command printed.
+/// The output of a command that was run with [`Output::captured`].
 #[derive(Debug, Clone, Default)]
 pub struct Captured {
     out: Buffer,
@@ -67,50 +67,44 @@ impl Buffer {
 }
 
 impl Captured {
-    /// What it printed on standard output so far.
     pub fn stdout(&self) -> String {
         self.out.text()
     }
-    /// What it printed on standard error so far.
     pub fn stderr(&self) -> String {
         self.err.text()
     }
 }
 
 impl Output {
-    /// Those of this process.
+    /// Returns the streams of this process.
     pub fn of_this_process() -> Self {
         Self { out: Stream::to(io::stdout()), err: Stream::to(io::stderr()) }
     }
 
-    /// Memory, for tests.
+    /// Returns in-memory streams, for tests.
     pub fn captured() -> (Self, Captured) {
         let captured = Captured::default();
         (Self { out: Stream::to(captured.out.clone()), err: Stream::to(captured.err.clone()) }, captured)
     }
 
-    /// Standard output.
     pub(crate) fn out(&self) -> Stream {
         self.out.clone()
     }
 
-    /// Standard error.
     pub(crate) fn err(&self) -> Stream {
         self.err.clone()
     }
 
-    /// Prints text on standard output, with control characters escaped: it may contain names from any source.
-    ///
-    /// # Errors
-    /// As [`Output::print_raw`].
+    /// Prints text on stdout. Control characters are escaped, because the text may contain untrusted names.
     pub(crate) fn print(&self, text: impl AsRef<str>) -> Result<()> {
         self.print_raw(printable(text.as_ref()))
     }
 
-    /// Writes bytes unchanged to standard output: consoles, logs, and text that is already quoted for another program.
+    /// Writes bytes to stdout unchanged. Use it for consoles, logs, and text that is already quoted for another
+    /// program.
     ///
     /// # Errors
-    /// [`Error::ReaderGone`] when nobody reads it any more.
+    /// Returns [`Error::BrokenPipe`] if the reader has closed the stream.
     pub(crate) fn print_raw(&self, text: impl AsRef<[u8]>) -> Result<()> {
         let mut out = self.out();
         match out.write_all(text.as_ref()).and_then(|()| out.flush()) {
@@ -124,13 +118,13 @@ impl Output {
         self.print(serde_json::to_string_pretty(value)? + "\n")
     }
 
-    /// Prints on standard error without ending the line.
+    /// Prints on stderr without a trailing newline.
     pub(crate) fn prompt(&self, text: &str) {
         let mut err = self.err();
         let _ = err.write_all(text.as_bytes()).and_then(|()| err.flush());
     }
 
-    /// Prints a line on standard error, if anybody reads it.
+    /// Prints a line on stderr, ignoring write errors.
     pub(crate) fn note(&self, text: impl Display) {
         let mut err = self.err();
         let line = format!("{}\n", printable(&text.to_string()));
@@ -138,10 +132,10 @@ impl Output {
     }
 }
 
-/// Widest column that is aligned, in characters. A longer cell shifts only its own row.
+/// Maximum aligned column width, in characters. A longer cell only shifts its own row.
 const MAX_COLUMN_WIDTH: usize = 1000;
 
-/// A table with aligned columns, as text. Each row is one line, whatever its cells contain.
+/// Formats a table with aligned columns. Each row stays on one line, whatever its cells contain.
 pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     let mut all: Vec<Vec<String>> = vec![header.iter().map(one_line).collect()];
     all.extend(rows.iter().map(|row| row.iter().map(one_line).collect()));
@@ -158,7 +152,7 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     all.iter().map(line).collect()
 }
 
-/// Bytes for people: `107 MiB`.
+/// Formats a byte count, such as `107 MiB`.
 pub fn size(bytes: u64) -> String {
     match bytes {
         b if b >= 10 << 30 => format!("{} GiB", b >> 30),

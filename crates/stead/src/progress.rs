@@ -1,4 +1,4 @@
-//! The live display: a line a node on a terminal, nothing otherwise but warnings.
+//! The live progress display. It shows one line per node on a terminal, and only warnings otherwise.
 
 use crate::cli::App;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -15,11 +15,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-/// Waits until the user, the terminal that goes or the system that stops ends the command: SIGINT, SIGHUP or SIGTERM. One
-/// that the caller has ignored (nohup) stays ignored.
-///
-/// # Errors
-/// Signals cannot be watched.
+/// Waits for SIGINT, SIGHUP or SIGTERM. A signal that the parent process ignored, as nohup does, stays ignored.
 pub async fn interrupted() -> io::Result<()> {
     let ignored = ignored_signals();
     let ends = [SignalKind::interrupt(), SignalKind::hangup(), SignalKind::terminate()];
@@ -36,14 +32,14 @@ pub async fn interrupted() -> io::Result<()> {
     Ok(())
 }
 
-/// The signals that this process ignores, as a mask: signal 1 is the lowest bit.
+/// Returns the mask of ignored signals. Signal 1 is the lowest bit.
 fn ignored_signals() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
 }
 
-/// Shows events until all their senders are gone.
+/// A task that shows events until all their senders are dropped.
 pub struct Display {
     task: JoinHandle<()>,
 }
@@ -67,10 +63,10 @@ pub fn start(app: &App) -> (Events, Display) {
 }
 
 impl Display {
-    /// Waits until everything was shown.
+    /// Waits until all pending events have been shown.
     pub async fn end(self, events: Events) {
         drop(events);
-        // Tasks that failed may keep a sender a moment longer; the display must not keep the user.
+        // A failed task may hold a sender a little longer, so do not wait indefinitely.
         let _ = tokio::time::timeout(Duration::from_millis(200), self.task).await;
     }
 }
@@ -81,7 +77,7 @@ struct Screen {
     nodes: BTreeMap<NodeName, ProgressBar>,
 }
 
-/// A template is a constant of this program; a wrong one shows the plain default.
+/// Parses a constant template, falling back to the default spinner if it is invalid.
 fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_spinner())
 }

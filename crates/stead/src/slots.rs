@@ -1,6 +1,6 @@
-//! Images on the disks of bare machines, through their agents: what a node has, and how it gets a new one.
+//! Queries and updates the A/B image slots of a bare-metal node through its agent.
 //!
-//! The node's own program does the work there (`stead-node slots`, `install`): the first process has it open, so it is always there.
+//! The work is done on the node by `stead-node slots` and `stead-node install`.
 
 use crate::{
     cli::App,
@@ -12,17 +12,17 @@ use stead_image::metal::Bare;
 use stead_model::{ImageName, agent::ExecRequest, metal::SlotStatus};
 use tokio::io::AsyncReadExt;
 
-/// The node's program.
+/// The node's `stead-node` binary. PID 1 keeps it open, so this path always works.
 const PROGRAM: &str = "/proc/1/exe";
-/// Pieces in which an image is sent, in bytes.
+/// Chunk size for uploading an image.
 const PIECE: usize = 64 << 10;
 
-/// The slots of a node.
+/// Returns the state of a node's slots.
 pub async fn status(agent: &Client) -> Result<SlotStatus> {
     answer(agent, &["slots"], None).await
 }
 
-/// Sends an image to a node, which boots it next, once.
+/// Writes an image to the node's inactive slot and marks it for one trial boot.
 pub async fn install(app: &App, agent: &Client, name: &ImageName) -> Result<SlotStatus> {
     let store = app.host.store()?;
     let image = Bare::of(&store, name, &[])?;
@@ -40,7 +40,7 @@ async fn answer(agent: &Client, words: &[&str], input: Option<tokio::fs::File>) 
     let feed = async {
         if let Some(mut file) = input {
             let mut piece = vec![0; PIECE];
-            // A node that has refused reads no further: it has said why.
+            // A node that rejects the image stops reading; its stderr explains why.
             while let Ok(length @ 1..) = file.read(&mut piece).await
                 && to.stdin(piece[..length].to_vec()).await.is_ok()
             {}
@@ -56,7 +56,7 @@ async fn answer(agent: &Client, words: &[&str], input: Option<tokio::fs::File>) 
                 Event::Exit(exit) => return Ok((exit, said, complaint)),
             }
         }
-        Err(Error::failed(format!("node {} did not answer to its end", agent.node())))
+        Err(Error::failed(format!("node {} closed the connection without an exit status", agent.node())))
     };
     let ((), read) = tokio::join!(feed, read);
     let (exit, said, complaint) = read?;
@@ -64,5 +64,5 @@ async fn answer(agent: &Client, words: &[&str], input: Option<tokio::fs::File>) 
         let why = exit.error.unwrap_or_else(|| String::from_utf8_lossy(&complaint).trim().to_owned());
         return Err(Error::failed(format!("node {}: {why}", agent.node())));
     }
-    serde_json::from_slice(&said).context("cannot understand the node's answer")
+    serde_json::from_slice(&said).context("cannot parse the node's response")
 }

@@ -1,16 +1,16 @@
-//! The systemd unit that starts clusters when the host boots, and stops them cleanly before it shuts down.
+//! Generates the systemd unit that starts clusters at boot and stops them cleanly at shutdown.
 
 use crate::{Context, cli::App};
 use std::path::Path;
 
-/// Time in seconds for clusters to stop: engines stop their instances first.
+/// How long clusters may take to stop. Engines stop their instances first.
 const STOP_SECONDS: u32 = 600;
 
-/// The unit for this program, state directory and user.
+/// Returns the unit for this executable, state directory and user.
 pub fn text(app: &App) -> String {
     let Context { exe, is_root, .. } = &app.context;
     let command = format!("{} --state-dir {}", quoted(exe), quoted(&app.host.state_dir));
-    // Units of users cannot refer to units of the system.
+    // User units cannot depend on system units.
     let (order, target) = match is_root {
         true => ("Wants=network-online.target\nAfter=network-online.target\n", "multi-user.target"),
         false => ("", "default.target"),

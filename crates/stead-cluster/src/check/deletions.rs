@@ -1,4 +1,4 @@
-//! Checks that a plan lists exactly what its steps delete. Works node by node, and shares no code with the planner.
+//! Checks that a plan lists exactly the resources that its steps delete. Shares no code with the planner.
 
 use super::Flaw;
 use crate::{

@@ -1,19 +1,19 @@
-//! Which step always comes before which: the transitive closure of waits.
+//! Computes the transitive closure of the dependencies between steps.
 
 use super::flaw::Flaw;
 use crate::plan::{Step, StepId};
 use std::collections::BTreeMap;
 
-/// The order of the steps of a plan.
+/// The partial order of a plan's steps.
 pub(super) struct Order {
     at: BTreeMap<StepId, usize>,
-    /// For each step, a bit for each step that comes before it.
+    /// For each step, a bit set of the steps that precede it.
     before: Vec<Vec<u64>>,
 }
 
 impl Order {
     /// # Errors
-    /// Two steps have the same number, or a step waits for one that is missing or does not come before it.
+    /// Fails if two steps share a number, or a step depends on a missing or later step.
     pub(super) fn new(steps: &[Step]) -> Result<Self, Flaw> {
         let mut at = BTreeMap::new();
         let mut before: Vec<Vec<u64>> = Vec::with_capacity(steps.len());
@@ -41,7 +41,7 @@ impl Order {
         Ok(Self { at, before })
     }
 
-    /// Whether `first` has always succeeded when `then` begins.
+    /// Returns whether `first` is guaranteed to have succeeded before `then` starts.
     pub(super) fn before(&self, first: StepId, then: StepId) -> bool {
         match (self.at.get(&first), self.at.get(&then)) {
             (Some(first), Some(then)) => self.before[*then][first / 64] & (1 << (first % 64)) != 0,

@@ -1,7 +1,7 @@
-//! Faults, traffic and traces of a cluster's links.
+//! Fault injection, traffic counters and packet traces for a cluster's links.
 //!
-//! Finds the host's interface for a link's name (`node1:eth1`), and schedules the cluster file's faults. `stead_machine::network` applies
-//! faults and reads frames.
+//! This module maps link names such as `node1:eth1` to host interfaces and schedules the cluster file's faults.
+//! `stead_machine::network` applies the faults and captures frames.
 
 mod trace;
 
@@ -23,28 +23,25 @@ use stead_model::{
     topology,
 };
 
-/// A cluster's topology, and the links of its machines on this host.
+/// A cluster's topology, with the host side of its machines' links.
 #[derive(Debug, Clone)]
 pub struct Lab {
     cluster: ClusterName,
     topology: Topology,
     machines: BTreeMap<NodeName, MachineSpec>,
-    /// The directory of its network.
+    /// The network's state directory.
     dir: PathBuf,
     netns: String,
 }
 
 impl Lab {
-    /// Reads the files of a cluster on this host.
-    ///
-    /// # Errors
-    /// There is no such cluster, or its files are damaged.
+    /// Loads the topology of a cluster on this host.
     pub fn open(host: &Host, cluster: &ClusterName) -> Result<Self, ClusterError> {
         let layout = host.layout(cluster);
         let spec = Record::require(&layout)?.spec;
         if let Some(remote) = &spec.machine.remote {
             return Err(ClusterError::Refused(format!(
-                "the links of cluster {cluster} are on {remote}, out of this host's reach"
+                "the links of cluster {cluster} are on remote {remote} and cannot be accessed from this host"
             )));
         }
         Self::of(&layout, &spec)
@@ -69,28 +66,27 @@ impl Lab {
         })
     }
 
-    /// Its topology.
     pub fn topology(&self) -> &Topology {
         &self.topology
     }
 
-    /// The network namespace with its links.
+    /// Returns the network namespace that contains the links.
     pub fn netns(&self) -> &str {
         &self.netns
     }
 
-    /// Looks up a link, see [`Topology::wire`].
+    /// Looks up a link by name; see [`Topology::wire`].
     ///
     /// # Errors
-    /// Nothing has this name, it is ambiguous, or the node was never started.
+    /// Fails if the name is unknown or ambiguous, or if the node has never been started.
     pub fn wire(&self, word: &str) -> Result<Wire, ClusterError> {
         let found = self.topology.wire(word).map_err(ClusterError::Refused)?;
         self.on_host(&found).ok_or_else(|| {
-            ClusterError::NotUp(format!("node {} of cluster {} was never started", found.node, self.cluster))
+            ClusterError::NotUp(format!("node {} of cluster {} has never been started", found.node, self.cluster))
         })
     }
 
-    /// All links of nodes that were started.
+    /// Returns the links of all nodes that have been started.
     pub fn wires(&self) -> Vec<Wire> {
         let all = self.topology.nodes.iter().flat_map(|place| {
             let wires = place.nics.iter().filter(|nic| nic.is_wire()).enumerate();
@@ -108,7 +104,7 @@ impl Lab {
         })
     }
 
-    /// The cluster file's faults as a timeline.
+    /// Converts the cluster file's faults into a timeline.
     fn timeline(&self, spec: &ClusterSpec) -> Result<Vec<Timed>, ClusterError> {
         let timed = spec.faults.iter().map(|rule| {
             let faults = rule.faults();
@@ -139,10 +135,11 @@ impl Lab {
         ClusterError::Network { cluster: self.cluster.clone(), source: Box::new(source) }
     }
 
-    /// Changes the standing faults of a link, in both directions or only for frames that its node sends. Returns the link's state.
+    /// Changes a link's persistent faults, in both directions or only for frames that its node sends. Returns the
+    /// link's new state.
     ///
     /// # Errors
-    /// There is no such link, a value is out of range, or the cluster's network is not up.
+    /// Fails if the link is unknown, a value is out of range, or the cluster's network is not up.
     pub async fn fault(&self, word: &str, one_way: bool, change: Change) -> Result<WiresState, ClusterError> {
         let wire = self.wire(word)?;
         Faults::default().changed(&change).map_err(|e| ClusterError::Refused(e.to_string()))?;
@@ -158,10 +155,7 @@ impl Lab {
         Ok(state)
     }
 
-    /// Ends the faults of one link, or all faults and the timeline.
-    ///
-    /// # Errors
-    /// As [`Lab::fault`].
+    /// Clears the faults of one link, or all faults and the timeline.
     pub async fn heal(&self, word: Option<&str>) -> Result<WiresState, ClusterError> {
         let wire = word.map(|word| self.wire(word)).transpose()?;
         self.change(move |schedule| match wire {
@@ -174,10 +168,8 @@ impl Lab {
         .await
     }
 
-    /// Checks that its network has a supervisor, without which links with faults carry nothing.
-    ///
-    /// # Errors
-    /// [`ClusterError::NotUp`].
+    /// Fails with [`ClusterError::NotUp`] unless the network's supervisor is running. Without it, links with faults
+    /// carry no traffic.
     pub fn require_up(&self) -> Result<(), ClusterError> {
         let network: Option<HostNetworkSpec> = files::read_json(&self.dir.join("network.json"))?;
         match network.as_ref().and_then(stead_machine::network::observe) {
@@ -186,23 +178,20 @@ impl Lab {
         }
     }
 
-    /// Present faults, as the network's supervisor wrote them last.
+    /// Returns the active faults, as last reported by the network's supervisor.
     pub fn faults(&self) -> WiresState {
         faults::state(&self.dir)
     }
 }
 
-/// Starts the timeline of the cluster file's faults if `up` has changed the cluster, or if the file's faults have changed.
-///
-/// # Errors
-/// As [`Lab::fault`].
+/// Starts the cluster file's fault timeline if `up` changed the cluster or the faults changed.
 pub(crate) async fn begin(layout: &Layout, spec: &ClusterSpec, is_new: bool) -> Result<(), ClusterError> {
     let now = faults::schedule(&layout.network());
     if spec.faults.is_empty() && now.timeline.is_empty() && now.standing.is_empty() {
         return Ok(());
     }
     let lab = Lab::of(layout, spec)?;
-    // A link with a standing fault may lead elsewhere by now, or be gone.
+    // A link with a persistent fault may have been rewired or removed.
     let wires = lab.wires();
     if now.standing.iter().any(|(wire, _)| !wires.contains(wire)) {
         let present = move |(old, faults): &(Wire, WireFaults)| {
@@ -220,14 +209,11 @@ pub(crate) async fn begin(layout: &Layout, spec: &ClusterSpec, is_new: bool) -> 
     start(&lab, timeline).await.map(drop)
 }
 
-/// Starts the timeline of the cluster file's faults again.
-///
-/// # Errors
-/// As [`Lab::fault`]; or the file has none.
+/// Restarts the cluster file's fault timeline. Fails if the file defines no faults.
 pub async fn play(host: &Host, cluster: &ClusterName) -> Result<WiresState, ClusterError> {
     let spec = Record::require(&host.layout(cluster))?.spec;
     if spec.faults.is_empty() {
-        return Err(ClusterError::Refused(format!("the file of cluster {cluster} has no `faults`")));
+        return Err(ClusterError::Refused(format!("the cluster file of {cluster} defines no `faults`")));
     }
     let lab = Lab::open(host, cluster)?;
     let timeline = lab.timeline(&spec)?;
@@ -242,10 +228,7 @@ async fn start(lab: &Lab, timeline: Vec<Timed>) -> Result<WiresState, ClusterErr
     .await
 }
 
-/// Bytes that nodes have sent and received, by the name of the link. Blocks.
-///
-/// # Errors
-/// The cluster's network is not up.
+/// Returns the bytes sent and received on each link, by link name. This call blocks.
 pub fn traffic(lab: &Lab) -> Result<BTreeMap<String, (u64, u64)>, WatchError> {
     let counters = watch::counters(&lab.netns)?;
     let counted = |wire: Wire| Some((wire.name, *counters.get(&wire.device)?));

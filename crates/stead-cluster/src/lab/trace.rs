@@ -1,7 +1,7 @@
-//! Follows packets from one node to another on the host's ends of all links.
+//! Traces packets between nodes by watching the host side of every link.
 //!
-//! The node sends a marked UDP packet to a closed port. The destination answers with an ICMP error, which quotes the mark: this shows the
-//! way back. The node needs bash, and no other program.
+//! The source node sends a marked UDP packet to a closed port. The destination replies with an ICMP error that quotes
+//! the mark, which reveals the return path. The source node only needs bash.
 
 use super::Lab;
 use crate::{ClusterError, Host, blocking::blocking, remote};
@@ -11,42 +11,40 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use stead_machine::network::watch::{Lookout, Sight};
 use stead_model::{ClusterName, NodeName, cluster::ResolvedNic, topology::Place};
 
-/// First port of traceroute (IANA).
+/// The first traceroute port (IANA).
 const PORT: u16 = 33434;
-/// Sends one packet from each of several ports.
+/// A bash script that sends one packet from each of several source ports.
 const SEND: &str = r#"for n in $(seq 1 "$3"); do printf '%s%s.' "$1" "$n" >"/dev/udp/$2/$4"; done"#;
 
-/// A node on the way of a packet.
+/// A node on a packet's path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Hop {
-    /// The node.
     pub node: NodeName,
-    /// Interface that the packet left by; for the last node, the one that it arrived at.
+    /// The outgoing interface, or the incoming interface on the last node.
     pub interface: String,
-    /// Network of that interface.
+    /// The network that the interface is attached to.
     pub network: String,
 }
 
-/// A path, and the connections that took it.
+/// A path and the number of connections that took it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Way {
-    /// Nodes from the sender to the last one that had the packet.
+    /// The nodes from the sender to the last node that received the packet.
     pub there: Vec<Hop>,
-    /// Whether the packet arrived.
+    /// Whether the packet reached its destination.
     pub arrives: bool,
-    /// Path of the answer; empty if there was none.
+    /// The path of the reply; empty if there was none.
     pub back: Vec<Hop>,
-    /// Number of connections on this path.
     pub connections: u32,
-    /// Time of the first packet in microseconds.
+    /// Transit time of the first packet, in microseconds.
     pub took_us: u64,
 }
 
-/// Sends packets from a node to another one or to an address, each from another port, and follows them. After `quiet` without packets, the
-/// missing ones count as lost.
+/// Sends packets from a node to another node or address, each from a different port, and traces them. Packets count as
+/// lost once nothing has been seen for `quiet`.
 ///
 /// # Errors
-/// There is no such node, it does not run, or it has no route.
+/// Fails if the node does not exist, is not running, or has no route to the destination.
 pub async fn trace(
     host: &Host,
     cluster: &ClusterName,
@@ -62,11 +60,11 @@ pub async fn trace(
     let mark = format!("stead-{:016x}:", random()?);
     let (netns, own) = (lab.netns().to_owned(), mark.clone());
     let failed = |source| ClusterError::Watch { cluster: cluster.clone(), source: Box::new(source) };
-    let lookout = blocking("look at wires", move || Lookout::new(&netns, &own)).await?.map_err(failed)?;
+    let lookout = blocking("capture packets", move || Lookout::new(&netns, &own)).await?.map_err(failed)?;
     let words = [&mark, &address.to_string(), &connections.to_string(), &PORT.to_string()];
     let command = [&["bash", "-c", SEND, "trace"][..], &words.map(String::as_str)].concat();
     remote::run(&agent, &command, "").await?;
-    let sights = blocking("look at wires", move || lookout.gather(quiet)).await?;
+    let sights = blocking("capture packets", move || lookout.gather(quiet)).await?;
     Ok(ways(&lab, &source, address, &sights))
 }
 
@@ -77,8 +75,8 @@ fn random() -> Result<u64, ClusterError> {
     Ok(u64::from_ne_bytes(bytes))
 }
 
-/// Resolves a destination: an address, a node, or `NODE:NETWORK`. A node means its first address that the sender reaches, outside the
-/// network of this host and the agents.
+/// Resolves a destination given as an address, a node, or `NODE:NETWORK`. For a node, prefers the first address that
+/// the sender can reach outside the management network.
 fn destination(lab: &Lab, from: &str, word: &str) -> Result<IpAddr, ClusterError> {
     if let Ok(address) = word.parse() {
         return Ok(address);
@@ -107,7 +105,7 @@ fn destination(lab: &Lab, from: &str, word: &str) -> Result<IpAddr, ClusterError
     })
 }
 
-/// Combines sights into paths, and counts the connections on each.
+/// Groups packet sightings into paths and counts the connections on each.
 fn ways(lab: &Lab, from: &NodeName, to: IpAddr, sights: &[Sight]) -> Vec<Way> {
     let mut devices: BTreeMap<String, (&Place, usize)> = BTreeMap::new();
     for place in &lab.topology().nodes {
@@ -138,7 +136,7 @@ fn ways(lab: &Lab, from: &NodeName, to: IpAddr, sights: &[Sight]) -> Vec<Way> {
                 }
             }
             None if is_first => ways.push(Way { there, arrives, back, connections: 1, took_us }),
-            // Not sent by this trace.
+            // This packet was not sent by the trace.
             None => {}
         }
     }
@@ -146,7 +144,7 @@ fn ways(lab: &Lab, from: &NodeName, to: IpAddr, sights: &[Sight]) -> Vec<Way> {
     ways
 }
 
-/// The hops of a packet in order, and its last node if no later hop was seen.
+/// Returns a packet's hops in order, and the node that received it last unless that node forwarded it.
 fn hops<'a>(
     devices: &BTreeMap<String, (&'a Place, usize)>,
     seen: impl Iterator<Item = &'a Sight>,
@@ -155,7 +153,8 @@ fn hops<'a>(
     for sight in seen {
         let Some((place, at)) = devices.get(&sight.device) else { continue };
         let nic = &place.nics[*at];
-        // Bridges flood frames for unknown addresses: only the addressee counts. A bond has one address on all its links.
+        // Bridges flood frames for unknown MAC addresses, so only count the addressee. A bond uses one MAC address on
+        // all its links.
         if !sight.is_sent && place.nics.iter().all(|own| own.mac != sight.to) {
             continue;
         }
@@ -177,13 +176,13 @@ fn hops<'a>(
 }
 
 impl Way {
-    /// `node1 -> router1 -> tester1`, with `-> lost` if it did not arrive.
+    /// Formats the path as `node1 -> router1 -> tester1`, ending in `-> lost` if the packet did not arrive.
     pub fn text(&self) -> String {
         let end = if self.arrives { "" } else { " -> lost" };
         format!("{}{end}", names(&self.there).join(" -> "))
     }
 
-    /// Path of the answer, if it differs.
+    /// Formats the return path if it differs from the forward path.
     pub fn other_way_back(&self) -> Option<String> {
         let back = names(&self.back);
         let is_same = back.iter().rev().eq(names(&self.there).iter());
@@ -204,7 +203,7 @@ mod tests {
     use stead_machine::backend;
     use stead_model::MacAddress;
 
-    /// A lab with two routers whose machines were started.
+    /// Returns a lab with two routers, with all machines started.
     fn lab() -> Lab {
         let yaml = "nodes: {node: 1, router: 2, tester: 1}\naddresses: ['10.1.{net}.{index}/24']\nnetworks:\n\
                     - {name: lan}\n- {name: inside, nodes: [node, router]}\n- {name: outside, nodes: [router, tester]}\n";
@@ -241,7 +240,7 @@ mod tests {
             sights.extend([
                 sight("node1", 1, true, into, 1, number),
                 sight(there, 1, false, into, 2, number),
-                // Flooded by the bridge.
+                // The bridge flooded this frame.
                 sight("router2", 1, false, mac("router1", "lan"), 2, number),
                 sight(there, 2, true, out, 3, number),
                 sight("tester1", 1, false, out, 4, number),

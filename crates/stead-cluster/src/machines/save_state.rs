@@ -1,17 +1,17 @@
-//! Moves the state of Incus or LXD from a running node's memory to a new data disk, before the node is stopped.
+//! Moves the state of Incus or LXD from a running node's memory to a new data disk before the node is stopped.
 //!
-//! Nodes that earlier releases started without a data disk need this once, and so do nodes that are given their first
-//! disk. It only uses `exec`, which every agent has.
+//! This is needed once for nodes that an earlier release started without a data disk, and for nodes that get their
+//! first disk. It only uses `exec`, which every agent version supports.
 //!
 //! | step | after an interruption |
 //! |---|---|
-//! | write the intent, [`INTENT`] | the next command that changes the cluster calls [`resume`] |
+//! | write the intent file, [`INTENT`] | the next command that changes the cluster calls [`resume`] |
 //! | stop the daemon and block its restart | repeated |
 //! | build the filesystem in the node, copy it, rename it into place | repeated unless the disk exists |
 //! | stop the machine, add the disk to `machine.json`, remove the intent | repeated |
 //!
 //! The daemon never runs after the copy, so the copy cannot be older than what other members have acknowledged. If the
-//! copy fails, the daemon starts again and the node is not stopped.
+//! copy fails, the daemon is restarted and the node keeps running.
 
 use super::state_disk;
 use crate::{ClusterError, Layout, Record, blocking::blocking, down, files, remote};
@@ -32,10 +32,10 @@ use stead_model::{
     node::DATA_LABEL,
 };
 
-/// File in the node's directory. It contains an [`Intent`].
+/// Name of the file in the node's directory that stores an [`Intent`].
 const INTENT: &str = "saving-state.json";
 const SCRIPT: &str = include_str!("save_state.sh");
-/// Limit for stopping the daemon and copying. An emulated node needs minutes for a few images.
+/// Timeout for stopping the daemon and copying its state. An emulated node needs minutes for a few images.
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The disk that is being written.
@@ -48,7 +48,7 @@ impl Stored for Intent {
     const FORMAT: Format = Format::new("record of a node that is saving its state");
 }
 
-/// The disk that a running member needs before a stop, because its engine's state is in memory.
+/// Returns the data disk to create if the node is a running member whose engine state is only in memory.
 pub(crate) fn needed(layout: &Layout, node: &NodeName) -> Option<MachineDisk> {
     supervise::observe(&layout.node(node))?;
     let spec: NodeSpec = files::read_json(&layout.node_spec_dir(node).join("node.json")).ok()??;
@@ -56,29 +56,23 @@ pub(crate) fn needed(layout: &Layout, node: &NodeName) -> Option<MachineDisk> {
     Record::load(layout).ok()??.members.contains(node).then_some(disk)
 }
 
-/// Records the intent. From now on, [`resume`] saves the state and stops the node.
-///
-/// # Errors
-/// A file cannot be written.
+/// Records the intent to save the state. After this, [`resume`] saves it and stops the node.
 pub(crate) fn begin(layout: &Layout, node: &NodeName, disk: &MachineDisk) -> Result<(), ClusterError> {
     files::private_dir(&layout.node(node).join("disks"))?;
     if disk.path.exists() {
-        // From an earlier configuration, and older than the running engine.
+        // This file is from an earlier configuration and is older than the running engine's state.
         let free = (1..).map(|n| disk.path.with_extension(format!("old-{n}"))).find(|path| !path.exists());
         fs::rename(&disk.path, free.unwrap_or_default()).map_err(ClusterError::file("rename", &disk.path))?;
     }
     files::write_json(&layout.node(node).join(INTENT), &Intent { disk: disk.clone() }).map(drop)
 }
 
-/// The disk of a node for which [`begin`] was called, until the work is finished.
+/// Returns the target disk if [`begin`] was called for the node and the save has not finished.
 pub(crate) fn pending(layout: &Layout, node: &NodeName) -> Option<MachineDisk> {
     Some(files::read_json::<Intent>(&layout.node(node).join(INTENT)).ok()??.disk)
 }
 
 /// Saves the state to `disk` and stops the node.
-///
-/// # Errors
-/// As [`resume`].
 pub(crate) async fn and_stop(
     layout: &Layout,
     node: &NodeName,
@@ -88,19 +82,17 @@ pub(crate) async fn and_stop(
     resume(layout, node).await
 }
 
-/// Calls [`resume`] for all nodes at once.
-///
-/// # Errors
-/// The error of each node.
+/// Calls [`resume`] for all nodes in parallel and reports every error.
 pub(crate) async fn resume_all(layout: &Layout, nodes: &[NodeName]) -> Result<(), ClusterError> {
     let results = join_all(nodes.iter().map(|node| resume(layout, node))).await;
     ClusterError::all(results.into_iter().filter_map(Result::err).collect())
 }
 
-/// Finishes what [`begin`] recorded; does nothing for other nodes.
+/// Finishes the save that [`begin`] recorded. Does nothing if none is pending.
 ///
 /// # Errors
-/// [`ClusterError::StateNotSaved`]: the node still runs with its state. Otherwise it cannot be stopped.
+/// After [`ClusterError::StateNotSaved`] the node is still running with its state intact. Any other error means that it
+/// could not be stopped.
 pub(crate) async fn resume(layout: &Layout, node: &NodeName) -> Result<(), ClusterError> {
     let dir = layout.node(node);
     let intent = dir.join(INTENT);
@@ -134,7 +126,7 @@ pub(crate) async fn resume(layout: &Layout, node: &NodeName) -> Result<(), Clust
 
 async fn copy(agent: &Client, engine: &EngineFacts, disk: &MachineDisk) -> Result<(), ClusterError> {
     if agent.status().await?.engine.is_some_and(|engine| engine.state == EngineState::Waiting) {
-        // It is in no cluster, so there is no state to save.
+        // The engine is not in a cluster, so there is no state to save.
         return Ok(());
     }
     let daemon_pid = async || {
@@ -156,7 +148,7 @@ async fn copy(agent: &Client, engine: &EngineFacts, disk: &MachineDisk) -> Resul
     unpacked.map_err(ClusterError::file("write", &disk.path))
 }
 
-/// Runs the script in the node. `output` receives its standard output, up to the size of the disk.
+/// Runs the script on the node. `output` receives its stdout, limited to the size of the disk.
 async fn script(
     agent: &Client,
     arguments: &[&str],
@@ -183,12 +175,12 @@ async fn script(
             Some(Event::Exit(exit)) => {
                 return Err(failed(exit.error.as_deref().unwrap_or(String::from_utf8_lossy(&stderr).trim())));
             }
-            None => return Err(failed("it ended without a result")),
+            None => return Err(failed("the connection closed without an exit status")),
         }
     }
 }
 
-/// Writes the archive's only file as the disk. The disk gets its name when it is complete and synced.
+/// Extracts the archive's only file as the disk image. The file is renamed into place once it is complete and synced.
 fn unpack(mut archive: File, disk: &MachineDisk, folder: &Path) -> io::Result<()> {
     archive.rewind()?;
     let mut archive = tar::Archive::new(io::BufReader::new(archive));

@@ -1,34 +1,36 @@
-//! The automatic data disk: a node of Incus or LXD that has any disk also gets a disk for the engine's state.
+//! Adds a data disk for the engine's state to every Incus or LXD node that has any other disk.
 //!
-//! Instances in a pool are useless without the engine's database, so both must survive a reboot. The disk has the serial
-//! that every node image mounts as its data disk. It therefore works with every pool driver and with older images.
+//! Instances in a pool are unusable without the engine's database, so both must survive a reboot. The automatic disk
+//! uses the serial that every node image mounts as its data disk, so it works with every pool driver and with older
+//! images.
 
 use crate::{ClusterError, desired::Desired, files};
 use std::{fs, path::Path};
 use stead_machine::{MachineSpec, spec::MachineDisk};
 use stead_model::{Bytes, ClusterName, EngineKind, NodeName, NodeSpec, cluster::DATA_SERIAL};
 
-/// File name in the node's `disks` directory. A disk name in a cluster file cannot contain a dot.
+/// File name in the node's `disks` directory. It cannot clash, because disk names in a cluster file cannot contain a
+/// dot.
 pub(crate) const FILE: &str = "state.auto.raw";
-/// Smallest size. The file is sparse; the engine also stores images and backups there.
+/// Minimum disk size. The file is sparse, and the engine also stores images and backups on it.
 const MIN_SIZE: Bytes = Bytes::gib(8);
 
-/// Whether the engine runs instances that are stored in pools.
+/// Returns whether the engine stores instances in storage pools.
 pub(crate) fn has_pools(engine: EngineKind) -> bool {
     !engine.is_none() && !engine.has_control_planes()
 }
 
-/// The machine's data disk, whether automatic or from the cluster file.
+/// Returns the machine's data disk, whether automatic or from the cluster file.
 pub(crate) fn data_disk(machine: &MachineSpec) -> Option<&MachineDisk> {
     machine.disks.iter().find(|disk| disk.serial == DATA_SERIAL)
 }
 
-/// Whether Stead added this disk, and not the cluster file.
+/// Returns whether Stead added this disk automatically.
 pub(crate) fn is_automatic(disk: &MachineDisk) -> bool {
     disk.path.ends_with(FILE)
 }
 
-/// The automatic disk that this machine should have and lacks.
+/// Returns the automatic disk if the machine needs one and does not have it yet.
 pub(crate) fn missing(machine: &MachineSpec, spec: &NodeSpec) -> Option<MachineDisk> {
     let runs_instances = spec.engine.as_ref().is_some_and(|engine| has_pools(engine.kind));
     if !runs_instances || machine.hosting.is_some() || data_disk(machine).is_some() {
@@ -42,10 +44,10 @@ pub(crate) fn missing(machine: &MachineSpec, spec: &NodeSpec) -> Option<MachineD
     })
 }
 
-/// The warning about a running member that lacks its automatic disk.
+/// Returns the warning for a running member that does not have its automatic disk yet.
 pub(crate) fn warning(cluster: &ClusterName, node: &NodeName, engine: EngineKind) -> String {
     format!(
-        "{node} keeps the state of {engine} in memory: `stead reboot {cluster} {node}` moves it to a disk"
+        "{node} keeps its {engine} state in memory; run `stead reboot {cluster} {node}` to move it to a disk"
     )
 }
 
@@ -59,15 +61,13 @@ pub(crate) fn add(desired: &mut Desired) {
     }
 }
 
-/// The previous file of the data disk, when the cluster file has added, renamed or removed its own data disk. That file
-/// now also has the new name; the caller removes the old name once `machine.json` has the new one.
+/// Hard-links the data disk to its new name if the cluster file added, renamed or removed a data disk.
 ///
-/// # Errors
-/// The file cannot be linked.
+/// Returns the old path, which the caller removes once `machine.json` has the new one.
 pub(super) fn follow_rename(new: &MachineSpec) -> Result<Option<std::path::PathBuf>, ClusterError> {
     let Some(disk) = data_disk(new) else { return Ok(None) };
     let last: Option<MachineSpec> = files::read_json(&new.dir.join("machine.json")).unwrap_or_default();
-    // Relative to the current directory of disks: the state directory may have been moved.
+    // Use the current disk directory, because the state directory may have been moved.
     let name = last.as_ref().and_then(data_disk).and_then(|disk| disk.path.file_name());
     let old = new.dir.join("disks").join(name.map_or(Path::new(FILE), Path::new));
     if new.disks.iter().any(|disk| disk.path == old) || !old.exists() || disk.path.exists() {

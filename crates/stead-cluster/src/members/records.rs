@@ -1,7 +1,7 @@
-//! The instances and custom volumes that the database of Incus or LXD records for each member.
+//! Reads which instances and custom volumes the Incus or LXD database assigns to each member.
 //!
-//! Reads the database directly: the API asks the member itself, which may be down. It runs the engine's client through
-//! `exec`, which agents of every release have.
+//! The database is queried directly, because the API would contact the member itself, which may be down. Queries run
+//! the engine's client through `exec`, which every agent version supports.
 
 use crate::{
     ClusterError,
@@ -16,9 +16,9 @@ use stead_model::{
     engine::{PARKED_SUFFIX, RECORD_TABLES, RECOVERY_DIRECTORY},
 };
 
-/// Without a quorum the database never answers.
+/// Without quorum, the database never responds.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Attempts while the database is locked or elects a leader, and the pause between them.
+/// Number of attempts and the delay between them, for when the database is locked or electing a leader.
 const RETRIES: (u32, Duration) = (10, Duration::from_millis(500));
 
 /// Type 2 is a custom volume in both engines. Volumes of shared pools have no member.
@@ -28,27 +28,21 @@ const QUERY: &str = "SELECT n.name, n.address, p.name, '', i.name FROM instances
     JOIN nodes n ON n.id=v.node_id JOIN projects p ON p.id=v.project_id \
     JOIN storage_pools s ON s.id=v.storage_pool_id WHERE v.type=2";
 
-/// As [`QUERY`], for the instances that the engine deletes when they stop.
+/// Like [`QUERY`], but only for ephemeral instances, which the engine deletes when they stop.
 const EPHEMERAL: &str = "SELECT n.name, n.address, p.name, '', i.name FROM instances i \
     JOIN nodes n ON n.id=i.node_id JOIN projects p ON p.id=i.project_id WHERE i.ephemeral=1";
 
-/// The rows of [`QUERY`]: member, its address, project, pool (empty for an instance), name.
+/// The rows of [`QUERY`]: member, member address, project, pool (empty for an instance), and name.
 #[derive(Debug, Default)]
 pub(crate) struct Records(Vec<[String; 5]>);
 
 impl Records {
-    /// Reads them through a member that is online.
-    ///
-    /// # Errors
-    /// The member or its database does not answer.
+    /// Reads all records through an online member.
     pub(crate) async fn read(member: &Client, engine: &EngineFacts) -> Result<Self, ClusterError> {
         Self::query(member, engine, QUERY).await
     }
 
     /// Reads only the ephemeral instances.
-    ///
-    /// # Errors
-    /// As [`Records::read`].
     pub(crate) async fn read_ephemeral(member: &Client, engine: &EngineFacts) -> Result<Self, ClusterError> {
         Self::query(member, engine, EPHEMERAL).await
     }
@@ -57,11 +51,11 @@ impl Records {
         let answer = sql(member, engine, query).await?;
         let rows = answer.pointer("/Results/0/rows").cloned().unwrap_or(Value::Bool(false));
         let rows: Option<_> = serde_json::from_value(rows)
-            .map_err(|_| remote::failed(member, &["list the instances"], "the answer has no rows"))?;
+            .map_err(|_| remote::failed(member, &["list the instances"], "the response contains no rows"))?;
         Ok(Self(rows.unwrap_or_default()))
     }
 
-    /// What is recorded for a node. Its address identifies it, because members can be renamed. Parked records count.
+    /// Returns a node's records, including parked ones. Matches by address, because members can be renamed.
     pub(crate) fn of(&self, node: &NodeName, address: Option<SocketAddr>) -> Vec<Deletion> {
         let is_node = |[name, at, ..]: &&[String; 5]| match (address, at.parse::<SocketAddr>()) {
             (Some(address), Ok(at)) => address == at,
@@ -81,20 +75,14 @@ impl Records {
     }
 }
 
-/// Whether a node that waits for a token has found a pool with data, and will recover it when it joins.
-///
-/// # Errors
-/// The node does not answer.
+/// Returns whether a node that is waiting to join has found a pool with data, which it will recover when it joins.
 pub(super) async fn will_recover(node: &Client, engine: &EngineFacts) -> Result<bool, ClusterError> {
     let find = ["find", engine.directory, "-maxdepth", "1", "-name", RECOVERY_DIRECTORY];
     Ok(!remote::run(node, &find, "").await?.trim().is_empty())
 }
 
 /// Moves a member's records to a hidden placeholder member, so that removing the member does not delete them. The node
-/// takes them back after it has joined. Can be repeated.
-///
-/// # Errors
-/// The member that is asked, or its database, does not answer.
+/// reclaims them after it rejoins. Idempotent.
 pub(super) async fn park(
     member: &Client,
     engine: &EngineFacts,

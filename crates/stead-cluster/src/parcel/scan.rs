@@ -1,4 +1,4 @@
-//! Checks a saved cluster against its limits before anything is unpacked.
+//! Checks a saved cluster's archive against size and content limits before anything is unpacked.
 
 use crate::Record;
 use std::{
@@ -13,31 +13,31 @@ use stead_model::format::{self, FormatError};
 
 /// The first bytes of a zstd frame (RFC 8878, section 3.1.1).
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-/// Limit on files and directories, most of which are those of overlays.
+/// Maximum number of files and directories. Overlays account for most of them.
 const MAX_ENTRIES: usize = 1_000_000;
-/// Limit on `cluster.json`, in bytes: the largest cluster file, as indented JSON.
+/// Maximum size of `cluster.json`: the largest allowed cluster file, as indented JSON.
 const MAX_RECORD_BYTES: u64 = 64 << 20;
-/// Limit on the headers of one entry, in bytes. A sparse disk has 24 for each extent.
+/// Maximum size of one entry's headers. A sparse disk needs 24 bytes per extent.
 const MAX_HEADER_BYTES: u64 = 64 << 20;
-/// Disk space that each entry is assumed to take besides its data, in bytes.
+/// Assumed disk space overhead per entry.
 const BLOCK_BYTES: u64 = 4096;
-/// What `stead save` puts at the top of the archive.
+/// The top-level entries that `stead save` writes.
 const TOP_LEVEL: [&str; 7] = ["cluster.json", "pki", "nodes", "backup.tar", super::FILES, "images", "blobs"];
 
-/// Why an archive is not unpacked.
+/// Why an archive was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ScanError {
-    #[error("`stead save` writes a tar archive compressed with zstd, and this file has another format")]
+    #[error("the file is not a zstd-compressed tar archive, which is what `stead save` writes")]
     Format,
     #[error("the archive is truncated or corrupt: {0}")]
     Corrupt(io::Error),
-    #[error("it contains {}, which `stead save` does not write", .0.display())]
+    #[error("unexpected entry {}", .0.display())]
     Entry(PathBuf),
-    #[error("it contains no cluster.json")]
+    #[error("cluster.json is missing")]
     NoRecord,
-    #[error("its cluster.json is larger than the limit of {} MiB", MAX_RECORD_BYTES >> 20)]
+    #[error("cluster.json exceeds the limit of {} MiB", MAX_RECORD_BYTES >> 20)]
     LargeRecord,
-    #[error("it has more than {MAX_ENTRIES} entries")]
+    #[error("the archive has more than {MAX_ENTRIES} entries")]
     ManyEntries,
     #[error(transparent)]
     Space(ImageError),
@@ -52,9 +52,9 @@ impl From<io::Error> for ScanError {
     }
 }
 
-/// Reads the whole archive, and checks that its contents fit into `directory`.
+/// Reads the entire archive and checks that its contents fit into `directory`.
 ///
-/// A pipe cannot be read again, so its bytes are kept in an unnamed file there, which is returned.
+/// A pipe cannot be read twice, so its content is copied to an unnamed file in `directory`, which is returned.
 pub(super) fn check(path: &Path, directory: &Path) -> Result<Option<File>, ScanError> {
     let copy = (!path.is_file()).then(|| tempfile::tempfile_in(directory)).transpose()?;
     let mut file =
@@ -91,7 +91,8 @@ fn entries(tar: impl Read, has_space: &dyn Fn(u64) -> Result<(), ImageError>) ->
             if entry.size() > MAX_RECORD_BYTES {
                 return Err(ScanError::LargeRecord);
             }
-            // It comes first, so a newer release is reported before the entries that this one does not know.
+            // `cluster.json` comes first, so a newer format is reported before any entries that this release does not
+            // know.
             let mut json = Vec::new();
             entry.read_to_end(&mut json)?;
             if let Err(newer @ FormatError::Newer(_)) = format::decode::<Record>(&json) {
@@ -105,12 +106,13 @@ fn entries(tar: impl Read, has_space: &dyn Fn(u64) -> Result<(), ImageError>) ->
         has_space(total).map_err(ScanError::Space)?;
         allowed.set(stored.saturating_add(MAX_HEADER_BYTES));
     }
-    // Verifies the checksum at the end of the zstd frame.
+    // Read to the end to verify the zstd frame's checksum.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     if has_record { Ok(()) } else { Err(ScanError::NoRecord) }
 }
 
-/// Fails when more is read than `allowed`: the tar reader keeps long names and sparse maps in memory.
+/// A reader that fails after `allowed` bytes. The tar reader buffers long names and sparse maps in memory without a
+/// limit.
 struct Limited<R> {
     from: R,
     allowed: Rc<Cell<u64>>,
@@ -125,7 +127,7 @@ impl<R: Read> Read for Limited<R> {
     }
 }
 
-/// Copies what is read to a file, if there is one.
+/// A reader that also copies its data to a file, if one is given.
 struct Tee<R> {
     from: R,
     to: Option<File>,
@@ -146,7 +148,7 @@ mod tests {
     use super::*;
     use std::{fs, os::unix::fs::FileExt};
 
-    /// An archive whose last entry declares `size` bytes and has none.
+    /// Builds an archive whose last entry declares `size` bytes but contains no data.
     fn archive(names: &[&str], size: u64) -> Vec<u8> {
         let mut tar = tar::Builder::new(Vec::new());
         for (at, name) in names.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! What a plan deletes, by name.
+//! Lists the instances, volumes and disks that a plan deletes.
 
 use super::steps::{Action, Plan};
 use crate::{machines::state_disk, observe::Observed};
@@ -6,28 +6,27 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use stead_model::NodeName;
 
-/// One thing that cannot be brought back after the plan has run.
+/// A resource that a plan deletes irreversibly.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Deletion {
-    /// The node that has it.
+    /// The node that holds the resource.
     pub node: NodeName,
-    /// What it is.
     pub kind: DeletionKind,
-    /// `[PROJECT/]INSTANCE`, `[PROJECT/]POOL/VOLUME`, the name of a disk, or the name of the engine.
+    /// `[PROJECT/]INSTANCE`, `[PROJECT/]POOL/VOLUME`, a disk name, or the engine name for
+    /// [`DeletionKind::AllInstances`].
     pub name: String,
 }
 
-/// The kinds of things that a plan can delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeletionKind {
-    /// An instance of Incus or LXD, with its snapshots.
+    /// An Incus or LXD instance, including its snapshots.
     Instance,
     /// A custom storage volume.
     Volume,
-    /// A disk of the node, with everything on it.
+    /// One of the node's disks, including its contents.
     Disk,
-    /// All instances and volumes of the node. Their names are unknown, because the engine's database does not answer.
+    /// All of the node's instances and volumes. Their names are unknown because the engine's database is unavailable.
     AllInstances,
 }
 
@@ -44,12 +43,12 @@ impl fmt::Display for Deletion {
 }
 
 impl Deletion {
-    /// `instance c1, disk pool`.
+    /// Formats deletions as `instance c1, disk pool`.
     pub fn list<'a>(deletions: impl IntoIterator<Item = &'a Self>) -> String {
         deletions.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }
 
-    /// One line for each node of a sorted list: `on node3: instance c1, disk pool`.
+    /// Formats a sorted list as one line per node, such as `on node3: instance c1, disk pool`.
     pub fn by_node(deletions: &[Self]) -> impl Iterator<Item = String> {
         deletions
             .chunk_by(|a, b| a.node == b.node)
@@ -58,8 +57,8 @@ impl Deletion {
 }
 
 impl Plan {
-    /// The members whose instances and volumes this plan gives up: they get a new membership or are deleted without an
-    /// evacuation, and have no pool that is recovered.
+    /// Returns the members whose instances and volumes this plan discards. These members rejoin or are deleted without
+    /// being evacuated, and have no pool to recover.
     pub(crate) fn abandoned<'a>(&'a self, observed: &'a Observed) -> impl Iterator<Item = &'a NodeName> {
         let new_cluster = self.initialises().is_some();
         let steps = self.steps.iter().filter(|_| state_disk::has_pools(self.engine));
@@ -76,7 +75,7 @@ impl Plan {
     }
 }
 
-/// Everything that the steps of a plan delete, sorted.
+/// Returns everything that the plan's steps delete, sorted.
 pub(super) fn of(plan: &Plan, observed: &Observed) -> Vec<Deletion> {
     let mut found = Vec::new();
     for node in plan.abandoned(observed) {

@@ -1,17 +1,16 @@
-//! Makes plans.
+//! The planner: computes the steps that lead from the observed state to the desired state.
 //!
-//! In this order, each part only if it is needed:
-//! 1. the network;
-//! 2. nodes that do not run, or are useless to the engine's cluster in their present state, are started, all at once;
-//!    members that come back by themselves are waited for, the others join through a member that is online by then;
-//! 3. unwanted members that do not run are removed, because they count as missing voters;
-//! 4. members that need a restart are restarted one at a time, while all others are online, the leader of
-//!    the database last;
-//! 5. unwanted nodes are evacuated, removed and deleted;
-//! 6. all members are online at the same time.
+//! A plan has these phases, each only if needed:
+//! 1. Create or update the network.
+//! 2. Start, in parallel, all nodes that are stopped or unusable. Wait for members that recover on their own, and join
+//!    the others via an online member.
+//! 3. Remove surplus members that are down, because they count as missing voters.
+//! 4. Restart members one at a time while all others are online. The database leader goes last.
+//! 5. Evacuate, remove and delete the remaining surplus nodes.
+//! 6. Wait until all members are online together.
 //!
-//! Where some members only work in the cluster (Kubernetes), they come after those that run it: others go through these,
-//! and a cluster survives in them alone. Members are drained before a restart.
+//! On Kubernetes, control planes come before workers, because only control planes handle joins and store the cluster's
+//! state. Members are drained before a restart.
 
 use super::{
     deletions,
@@ -29,7 +28,7 @@ use crate::{
 use std::collections::BTreeMap;
 use stead_model::{NodeName, agent::EngineState, node::EngineRole};
 
-/// Makes the plan that leads from the observed to the desired state.
+/// Returns the plan that leads from the observed state to the desired state.
 pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
     let mut plan = match bystanders::apart(desired, observed) {
         None => plan_of(desired, observed),
@@ -79,7 +78,7 @@ impl Plan {
         id
     }
 
-    /// Adds the steps of a plan for other nodes. Both plans may change the network; one step remains.
+    /// Appends a plan for a different set of nodes. If both plans change the network, only one network step is kept.
     fn append(&mut self, other: Self) {
         let is_network = |step: &&Step| matches!(step.action, Action::Network { .. });
         let own = self.steps.iter().find(is_network).map(|step| step.id);
@@ -103,9 +102,9 @@ struct Maker<'a> {
     plan: Plan,
     observed: &'a Observed,
     views: Vec<View<'a>>,
-    /// Steps that all others wait for: the network, if it changes.
+    /// Steps that every other step depends on: the network step, if there is one.
     first: Vec<StepId>,
-    /// Whether a member is online: then there is a quorum, which restarts must keep.
+    /// Whether a member is online, which means that there is a quorum that restarts must preserve.
     quorum: bool,
 }
 
@@ -114,7 +113,7 @@ impl<'a> Maker<'a> {
         let after = if after.is_empty() { self.first.clone() } else { after.to_vec() };
         self.plan.push(action, &after)
     }
-    /// Stops the machine of the view at this index, if it runs, and starts it; returns the last step.
+    /// Adds steps that stop the node at this index, if it is running, and start it. Returns the last step.
     fn restart(&mut self, at: usize, how: StopHow, why: Vec<String>, initialises: bool) -> StepId {
         self.restart_after(at, how, why, initialises, &[])
     }
@@ -133,26 +132,26 @@ impl<'a> Maker<'a> {
         let after = stop.map_or(after.to_vec(), |s| vec![s]);
         self.push(Action::Start { node, initialises }, &after)
     }
-    /// Adds a warning about state that a restart loses.
+    /// Adds a warning if restarting the node loses its engine state.
     fn warn_of_loss(&mut self, at: usize) {
         let (view, engine) = (&self.views[at], self.plan.engine);
         if !view.keeps_state && view.engine() != Some(EngineState::Waiting) {
             self.plan.warnings.push(format!(
-                "{} has no disk of role data: the restart loses its {engine} state",
+                "{} has no data disk, so the restart loses its {engine} state",
                 view.name()
             ));
         }
     }
-    /// Names the members that stay as they are, with their engine's state in memory.
+    /// Adds a warning for each unchanged member whose engine state is only in memory.
     fn warn_of_state_in_memory(&mut self) {
         for view in self.views.iter().filter(|view| view.saves_state && view.is_kept()) {
             self.plan.warnings.push(state_disk::warning(&self.plan.cluster, view.name(), self.plan.engine));
         }
     }
-    /// As [`Self::restart`], for a node that is not up: a machine that is ending ends cleanly first.
+    /// Like [`Self::restart`], for a node that is not up. A machine that is still stopping is shut down cleanly first.
     fn start(&mut self, at: usize, initialises: bool) -> StepId {
         let unlinked = self.views[at].seen.is_some_and(|o| o.unlinked);
-        let why = if unlinked { "its link to the network is gone" } else { "it was already ending" };
+        let why = if unlinked { "its network link was removed" } else { "it was already stopping" };
         self.restart(at, StopHow::Clean, vec![why.into()], initialises)
     }
 
@@ -177,24 +176,26 @@ impl<'a> Maker<'a> {
         self.removals(&ends, None, &BTreeMap::new());
     }
 
-    /// No member has kept the state of the engine's cluster, so the first node forms a new one.
+    /// Plans a new engine cluster, initialised by the first node, because no member has kept its state.
     fn anew(&mut self) {
         let engine = self.plan.engine;
         let has_pool = |view: &View<'_>| view.seen.is_some_and(|seen| seen.has_pool);
         if !self.observed.members.is_empty() && self.views.iter().any(has_pool) {
             self.plan.warnings.push(format!(
-                "no member kept the state of {engine}: a new cluster is formed, and the instances on storage disks are imported; \
-                 profiles, projects, networks, images and trusted clients are lost"
+                "no member kept its {engine} state, so a new cluster will be created and the instances on \
+                 storage disks will be imported; profiles, projects, networks, images and trusted clients \
+                 are lost"
             ));
         } else if !self.observed.members.is_empty() {
             self.plan.warnings.push(format!(
-                "no member kept the state of {engine}: a new, empty cluster is formed (give nodes a disk of role data to keep it)"
+                "no member kept its {engine} state, so a new, empty cluster will be created (add a disk \
+                 with `role: data` to keep the state)"
             ));
         }
         let mut first: Option<(NodeName, StepId)> = None;
-        // The new cluster's certificate, if the first node runs and has already begun.
+        // The new cluster's certificate, if the first node is already running and has initialised it.
         let mut cluster = None;
-        // Joins that workers wait for: each changes the cluster's database.
+        // Joins that change the cluster's database. Workers wait for these.
         let mut joins = Vec::new();
         let mut ends = Vec::new();
         for at in 0..self.views.len() {
@@ -247,9 +248,9 @@ impl<'a> Maker<'a> {
         self.steady(&ends);
     }
 
-    /// The engine's cluster survives in at least one node.
+    /// Plans changes to an engine cluster whose state survives on at least one node.
     fn on_what_survives(&mut self) {
-        // Started, restored, waited for.
+        // Start the nodes, roll back interrupted removals, and wait for the agents.
         let count = self.views.len();
         let the_cluster = self.the_cluster();
         let mut fresh = vec![false; count];
@@ -289,7 +290,7 @@ impl<'a> Maker<'a> {
             }
             before[at] = steps;
         }
-        // Members that come back by themselves.
+        // Wait for members that recover on their own.
         let mut member_since: Vec<Option<Vec<StepId>>> = vec![None; count];
         let (workers, others): (Vec<usize>, Vec<usize>) =
             (0..count).partition(|at| self.views[*at].is_worker());
@@ -309,7 +310,7 @@ impl<'a> Maker<'a> {
                 member_since[at] = Some(step.into_iter().collect());
             }
         }
-        // The others join through one of them.
+        // Join the remaining nodes through one of those members.
         if let Some(seed) = self.seed(&member_since) {
             let through = self.views[seed].name().clone();
             let online = member_since[seed].clone().unwrap_or_default();
@@ -332,18 +333,18 @@ impl<'a> Maker<'a> {
                 }
             }
         }
-        // Members that need a restart take turns, once all others are online; those that are not online come first.
+        // Restart members one at a time once all others are online, starting with the unhealthy ones.
         let mut ends: Vec<StepId> = member_since.into_iter().flatten().flatten().collect();
         let through = self.remover();
         let removed = self.expulsions(&ends, through.as_ref());
         let (online, unwell): (Vec<usize>, Vec<usize>) = (0..count)
             .filter(|at| self.is_rolled(&self.views[*at]))
             .partition(|at| self.views[*at].standing == Standing::Online);
-        // The leader of the database last: each stop of a leader hands the lead over, maybe to the next that stops.
+        // Restart the database leader last. Stopping it earlier could hand leadership to the next member to stop.
         let (leader, others): (Vec<usize>, Vec<usize>) =
             online.into_iter().partition(|at| self.views[*at].leads());
         let mut rolls: Vec<usize> = unwell.into_iter().chain(others).chain(leader).collect();
-        // A worker is never newer than those that run the cluster.
+        // Kubernetes' version skew policy: a worker must never be newer than the control planes.
         rolls.sort_by_key(|at| self.views[*at].is_worker());
         if !rolls.is_empty() {
             ends.extend(removed.values());
@@ -361,7 +362,7 @@ impl<'a> Maker<'a> {
         self.steady(&ends);
     }
 
-    /// Restores a worker whose removal or restart was interrupted, through a member that can.
+    /// Readmits a worker whose removal or restart was interrupted, through a control plane.
     fn readmit_worker(
         &mut self,
         at: usize,
@@ -381,8 +382,8 @@ impl<'a> Maker<'a> {
         }
     }
 
-    /// The member that restores a worker: the one that drove its removal if it is at work, else the one that others join
-    /// through.
+    /// Picks the member that readmits a worker: the one that was removing it if that is online, or else the seed
+    /// member.
     fn restorer(&self, at: usize, member_since: &[Option<Vec<StepId>>]) -> Option<usize> {
         let driver = self.observed.leaving.get(self.views[at].name());
         let drives =
@@ -390,21 +391,21 @@ impl<'a> Maker<'a> {
         self.views.iter().position(drives).or_else(|| self.seed(member_since))
     }
 
-    /// Restarts a member while all others are online.
+    /// Adds the steps that restart one member while all others are online.
     fn roll(&mut self, at: usize, after: &[StepId]) -> StepId {
         let view = &self.views[at];
         let (node, keeps_state, worker) = (view.name().clone(), view.keeps_state, view.is_worker());
         let why = view.changes.clone().unwrap_or_default();
-        // Preferably one that is not restarted itself.
+        // Prefer a member that is not being restarted itself.
         let rank = |v: &&View<'_>| (self.is_rolled(v), v.standing != Standing::Online);
         let others = self.views.iter().filter(|v| v.name() != &node && !v.is_worker());
         let through = others.min_by_key(rank).map(|v| v.name().clone());
         self.warn_of_loss(at);
         let drains = is_drained(&self.views, at);
-        // What somebody keeps work off stays so.
+        // A member that the operator evacuated or cordoned stays that way.
         let by_hand = self.views[at].engine() == Some(EngineState::Evacuated)
             && !self.observed.leaving.contains_key(&node);
-        // Cleanly even if its state is lost, so that it hands over its role in the database.
+        // Stop cleanly even if the state will be lost, so that the member hands over its database role.
         let helper = through.clone().unwrap_or_else(|| node.clone());
         let drained = drains.then(|| {
             let drain = Action::Drain { node: node.clone(), through: helper.clone() };
@@ -429,14 +430,14 @@ impl<'a> Maker<'a> {
         self.push(back, &[answers])
     }
 
-    /// Whether a node is a member that needs a restart while all others are online. Without a quorum there is nothing
-    /// to keep: members are then restarted at the same time, because none comes online alone.
+    /// Returns whether the node needs a rolling restart. Without quorum, members are restarted in parallel instead,
+    /// because none can come online alone.
     fn is_rolled(&self, view: &View<'_>) -> bool {
         let up = matches!(view.standing, Standing::Online | Standing::Unsure | Standing::Offline);
         self.quorum && up && view.is_changed()
     }
 
-    /// Whether a node is a member without joining.
+    /// Returns whether the node will be a member without having to join.
     fn is_member(&self, at: usize, fresh: bool) -> bool {
         let view = &self.views[at];
         match view.standing {
@@ -447,7 +448,7 @@ impl<'a> Maker<'a> {
         }
     }
 
-    /// The member that others join through: one that is online and stays so, or the next best.
+    /// Picks the member that other nodes join through, preferring one that is online and will not be restarted.
     fn seed(&self, member_since: &[Option<Vec<StepId>>]) -> Option<usize> {
         let leaving = |v: &View<'_>| self.observed.leaving.contains_key(v.name());
         let rank = |at: usize| {
@@ -467,8 +468,10 @@ impl<'a> Maker<'a> {
         (0..self.views.len()).filter(joined).min_by_key(|at| rank(*at))
     }
 
-    /// The node that undoes an interrupted removal. The node that drove it may still be at work, and knows when it has
-    /// ended; if it no longer runs, the member itself is asked, unless it has lost its state.
+    /// Picks the node that rolls back an interrupted removal.
+    ///
+    /// The node that started the removal is preferred, because it may still be running it and knows when it ends. If
+    /// that node is down, the member itself is used, unless it has lost its state.
     fn readmits(&self, at: usize) -> Option<NodeName> {
         let view = &self.views[at];
         let driver = self.observed.leaving.get(view.name())?;
@@ -479,7 +482,7 @@ impl<'a> Maker<'a> {
         }
     }
 
-    /// The surviving engine cluster, identified by its certificate.
+    /// Returns the certificate that identifies the surviving engine cluster.
     fn the_cluster(&self) -> Option<Option<&'a String>> {
         let members = self.views.iter().filter(|v| v.standing == Standing::Online);
         members
@@ -488,7 +491,7 @@ impl<'a> Maker<'a> {
             .find_map(View::cluster)
     }
 
-    /// The member that removals go through.
+    /// Picks the member that handles removals.
     fn remover(&self) -> Option<NodeName> {
         let rank = |v: &View<'_>| match v.standing {
             Standing::Online if v.is_kept() => 0,
@@ -500,7 +503,7 @@ impl<'a> Maker<'a> {
         able.min_by_key(|v| rank(v)).map(|v| v.name().clone())
     }
 
-    /// Unwanted nodes, and whether their engines can be evacuated.
+    /// Returns the nodes that are no longer desired, each with whether it can be evacuated.
     fn surplus(&self) -> Vec<(NodeName, bool)> {
         let wanted = |name: &NodeName| self.views.iter().any(|v| v.name() == name);
         let there = |o: &ObservedNode| o.is_up() && o.engine() != Some(EngineState::Waiting);
@@ -508,7 +511,7 @@ impl<'a> Maker<'a> {
         surplus.map(|(name, o)| (name.clone(), there(o))).collect()
     }
 
-    /// Removes unwanted members that are not running by force.
+    /// Adds steps that forcibly remove surplus members that are down.
     fn expulsions(&mut self, after: &[StepId], through: Option<&NodeName>) -> BTreeMap<NodeName, StepId> {
         let mut removed = BTreeMap::new();
         for (node, there) in self.surplus() {
@@ -520,8 +523,11 @@ impl<'a> Maker<'a> {
         removed
     }
 
-    /// Removes unwanted nodes, once all wanted ones are healthy. `through`: the member that removes members; `None` if
-    /// their cluster does not survive. `removed`: those already removed. Returns the last steps of the plan so far.
+    /// Adds steps that remove surplus nodes once all desired nodes are healthy. Returns the final steps of the plan so
+    /// far.
+    ///
+    /// `through` handles the removals, and is `None` if the old cluster does not survive. `removed` lists members that
+    /// are already removed.
     fn removals(
         &mut self,
         after: &[StepId],
@@ -538,8 +544,8 @@ impl<'a> Maker<'a> {
                 let evacuate = Action::Evacuate { node: node.clone(), through: through.clone(), worker };
                 last = vec![self.push(evacuate, &last)];
             }
-            // Only the engine's data mattered, which has been evacuated, and the engine may ignore a clean stop while
-            // it resets itself. Without an engine, its services may have something to finish.
+            // Kill nodes with an engine: their data has been evacuated, and the engine may ignore a clean stop while it
+            // resets. Without an engine, services may have work to finish.
             let how = if self.plan.engine.is_none() { StopHow::Clean } else { StopHow::Kill };
             let why = vec!["no longer in the cluster".to_owned()];
             let stopped = self.push(Action::Stop { node: node.clone(), how, why }, &last);
@@ -554,13 +560,13 @@ impl<'a> Maker<'a> {
     }
 }
 
-/// Whether a member's work is moved to others before its restart: where the engine can, and others take it.
+/// Returns whether a member is drained before its restart, which requires another node that can take its pods.
 fn is_drained(views: &[View<'_>], at: usize) -> bool {
     let others = views.iter().enumerate().filter(|(other, _)| *other != at);
     views[at].standing == Standing::Online && others.into_iter().any(|(_, other)| other.takes_work())
 }
 
-/// How a member of a surviving cluster is stopped.
+/// Returns how to stop a member of a surviving cluster.
 fn clean_stop(view: &View<'_>) -> StopHow {
     if view.saves_state { StopHow::SaveState } else { StopHow::Clean }
 }
@@ -569,28 +575,28 @@ fn how_to_stop(keeps_state: bool) -> StopHow {
     if keeps_state { StopHow::Clean } else { StopHow::Kill }
 }
 
-/// Why a node that runs as desired must still be restarted when a new engine cluster is formed.
+/// Returns the reason, if any, why an otherwise unchanged node must restart when a new engine cluster is created.
 fn fresh_start(view: &View<'_>, is_first: bool, cluster: Option<Option<&String>>) -> Option<&'static str> {
     let role = view.seen.and_then(|o| o.spec.as_ref()?.engine.as_ref()).map(|e| e.role);
     if is_first && role != Some(EngineRole::Init) {
-        return Some("it initialises the engine's cluster now");
+        return Some("it must initialise the engine's cluster");
     }
     if view.engine() == Some(EngineState::Offline) {
-        return Some("its engine's cluster has lost its quorum");
+        return Some("its engine has lost quorum");
     }
     (!is_first && view.cluster().is_some_and(|c| Some(c) != cluster))
-        .then_some("its engine is in a cluster that no longer exists")
+        .then_some("its engine belongs to a cluster that no longer exists")
 }
 
-/// Why a node that runs as desired cannot join the engine's cluster in its present state.
+/// Returns the reason, if any, why an otherwise unchanged node must restart before it can join.
 fn other_cluster(view: &View<'_>, the_cluster: Option<Option<&String>>) -> Option<&'static str> {
     if view.standing != Standing::Stranger {
         return None;
     }
     if view.engine() == Some(EngineState::Offline) {
-        return Some("its engine's cluster has lost its quorum");
+        return Some("its engine has lost quorum");
     }
     view.cluster()
         .is_some_and(|c| Some(c) != the_cluster)
-        .then_some("its engine is in a cluster that no longer exists")
+        .then_some("its engine belongs to a cluster that no longer exists")
 }

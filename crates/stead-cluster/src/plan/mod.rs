@@ -1,8 +1,8 @@
-//! Plans: the steps from the observed to the desired state, and what each of them waits for.
+//! Plans: the steps that lead from the observed state to the desired state, and their dependencies.
 //!
-//! A plan is a value. [`plan()`] makes it without effects, [`crate::check`] checks it independently, and its execution
-//! makes no choices: the member that a join or a removal goes through, a clean stop or a kill, and the node that
-//! initialises the engine's cluster are all part of the steps.
+//! A plan is a serialisable value. [`plan()`] computes it without side effects and [`check`] verifies it independently.
+//! Applying it involves no choices: the steps name the member that handles each join or removal, the way each machine
+//! stops, and the node that initialises the cluster.
 
 mod deletions;
 mod make;

@@ -1,20 +1,17 @@
-//! The steps of a plan.
+//! The types that make up a plan.
 
 use super::{deletions::Deletion, summary::Summary};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use stead_model::{ClusterName, EngineKind, NodeName};
 
-/// A plan.
+/// The steps that bring a cluster to its desired state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// The cluster.
     pub cluster: ClusterName,
-    /// Its engine.
     pub engine: EngineKind,
-    /// The steps. Each waits only for earlier ones; steps whose waits are over run at the same time.
+    /// Each step depends only on earlier ones. Steps whose dependencies have succeeded run concurrently.
     pub steps: Vec<Step>,
-    /// Warnings for the operator.
     pub warnings: Vec<String>,
     /// Everything that the steps delete.
     #[serde(default)]
@@ -24,7 +21,7 @@ pub struct Plan {
     pub summary: Summary,
 }
 
-/// Number of a step in its plan, from 1.
+/// A step's number in its plan, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct StepId(pub u32);
@@ -35,12 +32,10 @@ impl fmt::Display for StepId {
     }
 }
 
-/// One step of a plan.
+/// An action and its dependencies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// Its number.
     pub id: StepId,
-    /// The action.
     #[serde(flatten)]
     pub action: Action,
     /// The steps that must have succeeded first.
@@ -48,124 +43,107 @@ pub struct Step {
     pub after: Vec<StepId>,
 }
 
-/// The action of a step.
+/// What a step does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum Action {
-    /// Makes the host network or changes it in place.
+    /// Creates the host network or updates it in place.
     Network {
-        /// Which of the two.
         change: NetworkChange,
     },
     /// Stops a machine.
     Stop {
-        /// Its node.
         node: NodeName,
-        /// Cleanly or at once.
         how: StopHow,
-        /// The reasons.
         why: Vec<String>,
     },
     /// Starts a machine.
     Start {
-        /// Its node.
         node: NodeName,
-        /// Whether it boots to initialise the engine's cluster, not to join one.
+        /// Whether the node boots to initialise the engine's cluster instead of joining it.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         initialises: bool,
     },
-    /// Waits until all services of a node run. For nodes without an engine.
+    /// Waits until all services of a node without an engine are running.
     AwaitServices {
-        /// The node.
         node: NodeName,
     },
-    /// Waits until a node's agent answers, and its engine answers the agent.
+    /// Waits until a node's agent responds and can reach its engine.
     AwaitAgent {
-        /// The node.
         node: NodeName,
     },
-    /// Waits until a node that boots to initialise the engine's cluster is its first, online member.
+    /// Waits until the initialising node is online as the cluster's first member.
     Initialise {
-        /// The node.
         node: NodeName,
     },
-    /// Waits until a member is online, and records it as a member.
+    /// Waits until a member is online, and adds it to the record.
     AwaitMember {
-        /// The node.
         node: NodeName,
     },
-    /// Saves on this host what the cluster can be made from again, before its control planes are restarted.
+    /// Saves a backup on this host before the control planes are restarted.
     Backup {
-        /// The control plane that is asked.
+        /// The control plane that creates the backup.
         node: NodeName,
     },
-    /// Moves the work of a member that is about to be restarted to others, and keeps new work off it.
+    /// Cordons and drains a member that is about to be restarted.
     Drain {
-        /// The member.
         node: NodeName,
-        /// The member that is asked to do it.
+        /// The member that handles the request.
         through: NodeName,
     },
-    /// Undoes the interrupted removal of a member: once the node that drove it has finished, a member that still exists
-    /// is restored.
+    /// Returns a member to service after a drain or an interrupted removal. Waits for a removal that is still running,
+    /// and restores the member if it still exists.
     Readmit {
-        /// The member that stays.
         node: NodeName,
-        /// The node that drove the removal if it can be asked, otherwise the member itself.
+        /// The node that was removing the member if it is reachable, or else the member itself.
         through: NodeName,
-        /// Whether it was drained for a restart by this plan, and nothing was interrupted.
+        /// Whether this undoes a drain from the same plan, as opposed to an interrupted operation.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         drained: bool,
     },
-    /// Makes a node join the engine's cluster with a one-time token, and waits until it is online.
+    /// Joins a node to the engine's cluster with a one-time token, and waits until it is online.
     Join {
-        /// The node.
         node: NodeName,
         /// The member that issues the token.
         through: NodeName,
-        /// Whether it was a member and has lost its state: then its old membership is removed first.
+        /// Whether the node is a former member that lost its state. Its old membership is removed first.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         anew: bool,
-        /// Whether it joins as a worker only, which has no part in the cluster's database.
+        /// Whether the node joins as a Kubernetes worker, which does not run the database.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         worker: bool,
     },
     /// Evacuates a member's instances, then removes it from the engine's cluster.
     Evacuate {
-        /// The member to remove.
         node: NodeName,
-        /// The member that is asked to do it.
+        /// The member that handles the request.
         through: NodeName,
-        /// Whether it is a worker only.
+        /// Whether the node is a Kubernetes worker.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         worker: bool,
     },
-    /// Removes a member that does not run, or has lost its state, from the engine's cluster by force.
+    /// Forcibly removes a member that is down or has lost its state.
     Remove {
-        /// The member to remove.
         node: NodeName,
-        /// The member that is asked to do it.
+        /// The member that handles the request.
         through: NodeName,
     },
     /// Deletes all files of a stopped node, including its disks.
     Delete {
-        /// The node.
         node: NodeName,
     },
-    /// Waits until all services of all members run, and all members report at the same time that they are online.
+    /// Waits until all services are running on all members, and all members report being online at the same time.
     AwaitSteady {
-        /// All members.
         nodes: Vec<NodeName>,
     },
 }
 
-/// The change of the host network.
+/// How the host network changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NetworkChange {
-    /// It is made.
     Make,
-    /// It is changed in place.
+    /// The network is updated in place.
     Update,
 }
 
@@ -173,17 +151,17 @@ pub enum NetworkChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StopHow {
-    /// Its services end in order; what is left after the deadline is killed.
+    /// Stop the services in order, and kill whatever is still running after the deadline.
     Clean,
-    /// Cleanly, after the engine's state has been moved from the node's memory to its new data disk.
+    /// Move the engine's state from memory to the node's new data disk, then stop cleanly.
     #[serde(rename = "save-state")]
     SaveState,
-    /// At once: nothing on it is needed any more.
+    /// Kill the machine immediately, because none of its data is needed.
     Kill,
 }
 
 impl Action {
-    /// The node that the action concerns; `None` for the whole cluster.
+    /// Returns the node that the action applies to, or `None` if it applies to the whole cluster.
     pub fn node(&self) -> Option<&NodeName> {
         match self {
             Self::Network { .. } | Self::AwaitSteady { .. } => None,
@@ -202,7 +180,7 @@ impl Action {
             | Self::Delete { node } => Some(node),
         }
     }
-    /// The node that does it for another.
+    /// Returns the member that handles the action on behalf of the node.
     pub fn through(&self) -> Option<&NodeName> {
         match self {
             Self::Drain { through, .. }
@@ -213,8 +191,8 @@ impl Action {
             _ => None,
         }
     }
-    /// Whether it changes the members of the engine's database. Such steps take turns, in any order: the databases accept
-    /// one change at a time.
+    /// Returns whether the action changes the database's membership. The databases accept one such change at a time, so
+    /// these steps run one after another, in any order.
     pub fn takes_turns(&self) -> bool {
         match self {
             Self::Join { worker, .. } | Self::Evacuate { worker, .. } => !worker,
@@ -222,7 +200,7 @@ impl Action {
             _ => false,
         }
     }
-    /// Whether it only waits.
+    /// Returns whether the action only waits and changes nothing.
     pub fn only_waits(&self) -> bool {
         matches!(
             self,
@@ -235,7 +213,7 @@ impl Action {
 }
 
 impl Plan {
-    /// A plan with these steps, which deletes nothing.
+    /// Creates a plan with these steps and no deletions.
     pub(crate) fn new(cluster: ClusterName, engine: EngineKind, steps: Vec<Step>) -> Self {
         Self {
             cluster,
@@ -246,18 +224,18 @@ impl Plan {
             summary: Summary::default(),
         }
     }
-    /// Whether the plan only waits.
+    /// Returns whether the plan changes nothing. It may still contain wait steps.
     pub fn is_empty(&self) -> bool {
         self.steps.iter().all(|s| s.action.only_waits())
     }
-    /// The node that initialises the engine's cluster, if a new one is formed.
+    /// Returns the node that initialises a new engine cluster, if the plan creates one.
     pub fn initialises(&self) -> Option<&NodeName> {
         self.steps.iter().find_map(|s| match &s.action {
             Action::Initialise { node } => Some(node),
             _ => None,
         })
     }
-    /// The nodes whose machines are started.
+    /// Returns the nodes whose machines the plan starts.
     pub fn started(&self) -> impl Iterator<Item = &NodeName> {
         self.steps.iter().filter_map(|s| match &s.action {
             Action::Start { node, .. } => Some(node),

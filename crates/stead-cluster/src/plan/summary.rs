@@ -1,6 +1,5 @@
-//! The outcome of a plan for the network and for each node: the JSON keys `network`, `nodes` and `removals`.
-//!
-//! Derived from the steps, and never executed.
+//! Summarises a plan per node, for the JSON keys `network`, `nodes` and `removals`. The summary is derived from the
+//! steps and is never executed.
 
 use super::steps::{Action, NetworkChange, Plan};
 use crate::{desired::Desired, observe::Observed};
@@ -8,53 +7,43 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use stead_model::NodeName;
 
-/// A plan by node.
+/// A plan's effect on the network and on each node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Summary {
-    /// What happens to the host network.
     pub network: NetworkAction,
-    /// Every node of the cluster file, in order.
+    /// All nodes of the cluster file, in order.
     pub nodes: Vec<NodePlan>,
-    /// Nodes that are deleted.
+    /// The nodes that are deleted.
     pub removals: Vec<Removal>,
 }
 
-/// What happens to the host network.
+/// A plan's effect on the host network.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NetworkAction {
-    /// It does not change.
     #[default]
     Keep,
-    /// It is created.
     Make,
-    /// It is changed in place.
+    /// The network is updated in place.
     Update,
 }
 
-/// What happens to one node.
+/// A plan's effect on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodePlan {
-    /// Name of the node.
     pub name: NodeName,
-    /// What happens to its machine.
     pub action: NodeAction,
-    /// How it becomes a member of the engine's cluster.
     pub engine: EngineStep,
 }
 
-/// What happens to a node's machine.
+/// A plan's effect on a node's machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeAction {
-    /// It keeps running.
     Keep,
-    /// It is started.
     Start,
-    /// It is stopped and started.
     Restart {
-        /// What has changed.
         why: Vec<String>,
     },
 }
@@ -65,24 +54,23 @@ pub enum NodeAction {
 pub enum EngineStep {
     /// The node has no engine.
     None,
-    /// It initialises the cluster.
+    /// The node initialises the cluster.
     Initialise,
-    /// It joins for the first time.
+    /// The node joins for the first time.
     Join,
-    /// It is a member; it rejoins if it has lost its state.
+    /// The node is already a member. It rejoins if it has lost its state.
     Member,
-    /// Its removal was interrupted and is undone.
+    /// The node's interrupted removal is rolled back.
     Readmit,
 }
 
-/// A node that is deleted.
+/// A node that the plan deletes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Removal {
-    /// Name of the node.
     pub name: NodeName,
-    /// Whether it is removed from the engine's cluster first.
+    /// Whether the node is removed from the engine's cluster first.
     pub member: bool,
-    /// Whether it is down and cannot be evacuated.
+    /// Whether the node is down and cannot be evacuated.
     pub force: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Plans for worlds built by hand; whole stories are in `scenarios`.
+//! Planner tests on hand-built cluster states. Multi-step sequences are tested in `scenarios`.
 
 use super::{Deletion, DeletionKind, Plan, plan};
 use crate::{
@@ -18,7 +18,7 @@ fn incus(yaml: &str, layer: u8) -> Desired {
     want(yaml, layer, EngineKind::Incus)
 }
 
-/// The plan, after its check.
+/// Returns the plan after verifying it.
 #[track_caller]
 fn sound(desired: &Desired, observed: &Observed) -> Plan {
     let plan = plan(desired, observed);
@@ -38,7 +38,7 @@ fn nodes_as_desired_are_left_unchanged() {
     assert!(p.is_empty() && p.to_string() == "cluster demo: nothing to do\n", "{p}");
     let mut unwell = observed.clone();
     node(&mut unwell, "node2").status = None;
-    assert_eq!(sound(&d, &unwell).to_string(), "cluster demo: nothing to do but to wait for node2\n");
+    assert_eq!(sound(&d, &unwell).to_string(), "cluster demo: nothing to do; waiting for node2\n");
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn an_ending_machine_is_restarted_and_not_relied_on() {
     let mut observed = as_applied(&d, EngineState::Online, &["node1", "node2"]);
     node(&mut observed, "node2").running.as_mut().unwrap().phase = MachinePhase::Stopping;
     let down = sound(&d, &observed).to_string();
-    assert!(down.contains("node2: stop cleanly (it was already ending)"), "{down}");
+    assert!(down.contains("node2: stop cleanly (it was already stopping)"), "{down}");
     node(&mut observed, "node2").running.as_mut().unwrap().phase = MachinePhase::Running;
     node(&mut observed, "node2").status.as_mut().unwrap().phase = NodePhase::Stopping;
     assert_eq!(sound(&d, &observed).to_string(), down);
@@ -76,7 +76,7 @@ fn a_member_of_another_cluster_starts_over() {
     };
     show(&mut observed, "node1", "one");
     show(&mut observed, "node2", "one");
-    assert_eq!(sound(&d, &observed).to_string(), "cluster demo: nothing to do but to wait for node2\n");
+    assert_eq!(sound(&d, &observed).to_string(), "cluster demo: nothing to do; waiting for node2\n");
     show(&mut observed, "node2", "two");
     insta::assert_snapshot!(sound(&d, &observed), @r"
     cluster demo:
@@ -89,7 +89,7 @@ fn a_member_of_another_cluster_starts_over() {
     ");
 }
 
-/// A member may be unhealthy because of its configuration, so it gets a new one without being waited for.
+/// The old configuration may be what makes a member unhealthy, so the plan does not wait for it before the restart.
 #[test]
 fn an_unhealthy_member_is_restarted_without_waiting_for_it() {
     let mut observed = as_applied(
@@ -116,7 +116,7 @@ fn an_unhealthy_member_is_restarted_without_waiting_for_it() {
       12  node2: wait until incus is online          after 11
       13  wait until all members are online at once  after 12
     ");
-    // None of them comes online alone.
+    // Without quorum no member can come online alone, so all restart in parallel.
     for n in ["node1", "node2", "node3"] {
         node(&mut observed, n).status = None;
     }
@@ -138,7 +138,7 @@ fn an_unhealthy_member_is_restarted_without_waiting_for_it() {
     ");
 }
 
-/// A cluster from examples/demo.yaml as earlier releases started it: with the engine's state in memory.
+/// Returns the cluster of examples/demo.yaml as earlier releases started it, with the engine's state in memory.
 fn with_state_in_memory(nodes: &[&str]) -> Observed {
     let mut observed =
         as_applied(&incus(&format!("nodes: {}\n{POOL}", nodes.len()), 7), EngineState::Online, nodes);
@@ -219,7 +219,7 @@ fn a_plan_is_a_value() {
 #[test]
 fn a_backend_that_does_not_work_here_is_refused() {
     let refused = try_want("nodes: 1\nmachine: {backend: firecracker}", 7, EngineKind::Incus).unwrap_err();
-    assert!(refused.to_string().contains("node node1: backend firecracker does not work"), "{refused}");
+    assert!(refused.to_string().contains("node node1: backend firecracker is not available"), "{refused}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A plan for people: one line a step, with its number and the steps it waits for.
+//! Formats a plan as text: one numbered line per step, followed by its dependencies.
 
 use super::{
     deletions::Deletion,
@@ -7,7 +7,7 @@ use super::{
 use std::fmt;
 use stead_model::{EngineKind, NodeName};
 
-/// Widest column: steps with a longer text do not widen it.
+/// Maximum width of the description column. Longer descriptions overflow it.
 const WIDEST: usize = 72;
 
 impl fmt::Display for Plan {
@@ -18,7 +18,7 @@ impl fmt::Display for Plan {
                 self.steps.iter().filter_map(|s| s.action.node().map(NodeName::as_str)).collect();
             match waited.is_empty() {
                 true => writeln!(f)?,
-                false => writeln!(f, " but to wait for {}", waited.join(", "))?,
+                false => writeln!(f, "; waiting for {}", waited.join(", "))?,
             }
         } else {
             writeln!(f, "cluster {}:", self.cluster)?;
@@ -39,12 +39,12 @@ impl fmt::Display for Plan {
     }
 }
 
-/// The description of a step.
+/// Returns the description of a step.
 pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
-    // Where members are drained for restarts, the record does not tell these from removals.
+    // On Kubernetes, the record does not distinguish an interrupted restart from an interrupted removal.
     let cut = if engine.has_control_planes() { "removal or restart" } else { "removal" };
     match action {
-        Action::Network { change: NetworkChange::Make } => "make the network".into(),
+        Action::Network { change: NetworkChange::Make } => "create the network".into(),
         Action::Network { change: NetworkChange::Update } => "update the network".into(),
         Action::Stop { node, how, why } => {
             let how = match how {
@@ -55,8 +55,8 @@ pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
             format!("{node}: {how} ({})", why.join(", "))
         }
         Action::Start { node, initialises: false } => format!("{node}: start"),
-        Action::Start { node, initialises: true } => format!("{node}: start as the first of {engine}"),
-        Action::AwaitServices { node } => format!("{node}: wait until its services run"),
+        Action::Start { node, initialises: true } => format!("{node}: start as the first {engine} member"),
+        Action::AwaitServices { node } => format!("{node}: wait until its services are running"),
         Action::AwaitAgent { node } => format!("{node}: wait for its agent"),
         Action::Initialise { node } => format!("{node}: initialise {engine}"),
         Action::AwaitMember { node } => format!("{node}: wait until {engine} is online"),
@@ -78,14 +78,14 @@ pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
             format!("{node}: evacuate, remove from {engine} through {through}")
         }
         Action::Remove { node, through } => {
-            format!("{node}: remove from {engine} through {through} by force")
+            format!("{node}: force removal from {engine} through {through}")
         }
         Action::Delete { node } => format!("{node}: delete"),
-        Action::AwaitSteady { .. } => "wait until all members are online at once".into(),
+        Action::AwaitSteady { .. } => "wait until all members are online".into(),
     }
 }
 
-/// Numbers in order, with ranges: `1, 3-5`.
+/// Formats step numbers in order, with ranges, such as `1, 3-5`.
 fn ids(ids: &[StepId]) -> String {
     let mut sorted: Vec<u32> = ids.iter().map(|i| i.0).collect();
     sorted.sort_unstable();

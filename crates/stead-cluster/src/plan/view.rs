@@ -1,4 +1,4 @@
-//! A desired node beside its observed state, and the consequences for plans.
+//! Pairs a desired node with its observed state and derives the facts that the planner needs.
 
 use crate::{
     desired::DesiredNode,
@@ -13,28 +13,28 @@ use stead_model::{
     node::EngineRole,
 };
 
-/// A node's part in a Kubernetes cluster.
+/// Returns the node's Kubernetes configuration, if it has one.
 fn part(spec: &NodeSpec) -> Option<&KubernetesSpec> {
     spec.engine.as_ref()?.kubernetes.as_deref()
 }
 
-/// Whether a node only works in the engine's cluster, whose state is elsewhere.
+/// Returns whether the node is a Kubernetes worker, which stores no cluster state.
 pub(super) fn is_worker(spec: &NodeSpec) -> bool {
     part(spec).is_some_and(|part| !part.control_plane)
 }
 
-/// A node's relation to the engine's cluster.
+/// A node's status in the engine's cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// A member that runs and is online (or was evacuated by hand).
+    /// A running member that is online, or was evacuated manually.
     Online,
-    /// A member that runs but whose engine has no clear state yet.
+    /// A running member whose engine state is not known yet.
     Unsure,
-    /// A member that runs but has no quorum, even after waiting.
+    /// A running member that still has no quorum after waiting.
     Offline,
-    /// A member that does not run and will come back with its state.
+    /// A stopped member that will come back with its state.
     Away,
-    /// It was a member and has lost its state, or has lost it by not running.
+    /// A former member that has lost its state, or that is stopped and had its state in memory.
     Lost,
     /// Not a known member.
     Stranger,
@@ -45,11 +45,11 @@ pub(super) struct View<'a> {
     pub(super) want: &'a DesiredNode,
     pub(super) seen: Option<&'a ObservedNode>,
     pub(super) standing: Standing,
-    /// Whether its engine's state survives a restart: on a disk that it should have and, if the node exists, has.
+    /// Whether the engine's state survives a restart.
     pub(super) keeps_state: bool,
-    /// Whether that state is still in memory, and must be saved to the disk before a restart.
+    /// Whether the engine's state is still in memory and must be saved to disk before a restart.
     pub(super) saves_state: bool,
-    /// How its machine differs from the desired one; `None` when it is not up.
+    /// How the machine differs from the desired one, or `None` if it is not up.
     pub(super) changes: Option<Vec<String>>,
 }
 
@@ -83,52 +83,53 @@ impl<'a> View<'a> {
     pub(super) fn name(&self) -> &'a NodeName {
         &self.want.machine.name
     }
-    /// Whether it only works in the engine's cluster. Others join and leave through those that are more.
+    /// Returns whether the node is a Kubernetes worker. Only control planes handle joins and removals.
     pub(super) fn is_worker(&self) -> bool {
         is_worker(&self.want.spec)
     }
-    /// Whether it takes what another member runs when that one is drained.
+    /// Returns whether the node can take pods from a drained member.
     pub(super) fn takes_work(&self) -> bool {
         part(&self.want.spec)
             .is_some_and(|part| part.taints.iter().all(|taint| taint.effect == TaintEffect::PreferNoSchedule))
     }
-    /// Whether it runs as desired.
+    /// Returns whether the node is running with its desired configuration.
     pub(super) fn is_kept(&self) -> bool {
         self.changes.as_ref().is_some_and(Vec::is_empty)
     }
-    /// Whether it runs and must be restarted.
+    /// Returns whether the node is running and must be restarted.
     pub(super) fn is_changed(&self) -> bool {
         self.changes.as_ref().is_some_and(|c| !c.is_empty())
     }
     pub(super) fn engine(&self) -> Option<EngineState> {
         self.seen.and_then(ObservedNode::engine)
     }
-    /// It leads the database of the engine's cluster, as far as it says so.
+    /// Returns whether the node reports being the database leader.
     pub(super) fn leads(&self) -> bool {
         self.status().and_then(|s| s.engine.as_ref()).is_some_and(|e| e.leads)
     }
-    /// What its agent reports.
     pub(super) fn status(&self) -> Option<&'a NodeStatus> {
         self.seen?.status.as_ref()
     }
-    /// Whether its supervisor runs, even if the machine is ending.
+    /// Returns whether the node's supervisor is running, even if the machine is stopping.
     pub(super) fn is_supervised(&self) -> bool {
         self.seen.is_some_and(|o| o.running.is_some())
     }
-    /// Whether the engine's cluster survives in this node. It survives a restart of a node that does not keep its state
-    /// if there is another node to join through again: `nodes` is the number of those that have the cluster's state.
+    /// Returns whether the engine's cluster survives on this node.
+    ///
+    /// A node that loses its state on restart still counts if it can rejoin through another node. `nodes` is the number
+    /// of nodes that store the cluster's state.
     pub(super) fn survives(&self, nodes: usize) -> bool {
         match self.standing {
             _ if self.is_worker() => false,
             Standing::Online => self.is_kept() || self.keeps_state || nodes > 1,
             Standing::Unsure => self.is_kept() || self.keeps_state,
-            // State in memory is of no use when the majority has lost its own.
+            // In-memory state is useless once the majority has lost its state.
             Standing::Offline => self.keeps_state && !self.saves_state,
             Standing::Away => true,
             Standing::Lost | Standing::Stranger => false,
         }
     }
-    /// The certificate of the engine's cluster that it is in, as far as known; `None` when it is in none.
+    /// Returns `None` if the node is not in a cluster, and otherwise the cluster's certificate if it is known.
     pub(super) fn cluster(&self) -> Option<Option<&'a String>> {
         let engine = self.seen?.status.as_ref()?.engine.as_ref()?;
         matches!(engine.state, EngineState::Online | EngineState::Evacuated)
@@ -136,7 +137,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// The differences between a running machine and the desired one; empty when there are none.
+/// Lists the differences between a running machine and the desired one.
 fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
     let mut why = Vec::new();
     match &observed.machine {
@@ -148,7 +149,7 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
             };
             let mut wanted = desired.machine.clone();
             if state_disk::data_disk(m).is_none() {
-                // A node gets the automatic disk when it restarts for another reason.
+                // A missing automatic disk does not cause a restart. It is added at the next one.
                 wanted.disks.retain(|disk| !state_disk::is_automatic(disk));
             }
             let (is, should) = (fields(m), fields(&wanted));
@@ -171,8 +172,8 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
     why
 }
 
-/// The spec without the parts that need no restart: the engine's role, which the plan decides, the node's own
-/// certificate, which takes effect at its next boot, and what Kubernetes is told once.
+/// Returns the spec without the fields that never require a restart: the engine role, which the plan decides; the
+/// node's certificate, which takes effect at the next boot; and settings that are applied through the Kubernetes API.
 fn comparable(spec: &NodeSpec) -> NodeSpec {
     let mut spec = spec.clone();
     if let Some(e) = &mut spec.engine {

@@ -1,4 +1,4 @@
-//! What a command without a plan is about to destroy: `reboot`, `stop`, `reset` and `down`.
+//! Works out which data `reboot`, `stop`, `reset` and `down` are about to destroy, so that they can warn about it.
 
 use crate::{
     Host, Layout, Record, bare, down, files,
@@ -13,14 +13,14 @@ use std::time::Duration;
 use stead_machine::supervise;
 use stead_model::{ClusterName, NodeName, agent::DiskOutcome};
 
-/// The command must not wait long for a cluster that has no quorum.
+/// Kept short, because a cluster without quorum never responds.
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
-/// Members that are asked at once; the first answer counts.
+/// How many members are queried concurrently. The first response is used.
 const ASKED: usize = 2;
 
-/// Warnings about ephemeral instances and engine state in memory, for nodes that are about to stop.
-/// `clean`: they are not killed.
-/// Empty `nodes` means all.
+/// Returns warnings about the ephemeral instances and in-memory engine state of nodes that are about to stop.
+///
+/// `clean` is false if the nodes are killed. An empty `nodes` selects all nodes.
 pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean: bool) -> Vec<String> {
     if bare::is_one(host, cluster).unwrap_or(false) {
         return join_all(nodes.iter().map(|node| of_bare_machine(host, cluster, node)))
@@ -45,11 +45,11 @@ pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean
         }
         if !state_disk::has_pools(engine) {
             warnings
-                .push(format!("{node} has no data disk: it loses its {engine} state and its local volumes"));
+                .push(format!("{node} has no data disk and will lose its {engine} state and its local volumes"));
         } else if seen.has_pool {
             warnings.push(format!(
-                "{node} loses its {engine} state, which is in memory; its instances stay on its storage disk, and `stead up FILE` \
-                 recovers them with an image built by this version of Stead"
+                "{node} will lose its in-memory {engine} state; its instances remain on its storage disk, \
+                 and `stead up FILE` recovers them if the image was built by this version of Stead"
             ));
         } else {
             diskless.push(node.clone());
@@ -63,12 +63,12 @@ pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean
     for node in &diskless {
         let own = Deletion::list(lost.iter().filter(|lost| lost.node == *node));
         let own = if own.is_empty() { own } else { format!(", and {own}") };
-        warnings.push(format!("{node} has no disk: it loses its {engine} state{own}"));
+        warnings.push(format!("{node} has no disk and will lose its {engine} state{own}"));
     }
     warnings
 }
 
-/// Warnings about the ephemeral instances of these members. Empty if the database does not answer.
+/// Returns warnings about these members' ephemeral instances, or nothing if the database does not respond.
 async fn ephemeral(layout: &Layout, record: &Record, nodes: &[&NodeName]) -> Vec<String> {
     let engine = record.engine.facts().filter(|_| state_disk::has_pools(record.engine));
     let agent = nodes.iter().find_map(|node| down::agent(layout, node));
@@ -82,7 +82,7 @@ async fn ephemeral(layout: &Layout, record: &Record, nodes: &[&NodeName]) -> Vec
     found.map(|one| format!("stopping {} deletes the ephemeral instance {}", one.node, one.name)).collect()
 }
 
-/// Only its agent knows whether a bare-metal machine has found a data disk.
+/// Returns the warning for a bare-metal node. Only its agent can report whether it found a data disk.
 async fn of_bare_machine(host: &Host, cluster: &ClusterName, node: &str) -> Option<String> {
     let agent = remote::connect(host, cluster, node).ok()?;
     let status = agent.status().await.ok()?;
@@ -96,12 +96,12 @@ async fn of_bare_machine(host: &Host, cluster: &ClusterName, node: &str) -> Opti
     let own = if own.is_empty() {
         String::new()
     } else {
-        format!(", and {} unless a storage disk has them", own.join(", "))
+        format!(", and {} unless they are on a storage disk", own.join(", "))
     };
-    Some(format!("{node} has no data disk: it loses its {engine} state{own}"))
+    Some(format!("{node} has no data disk and will lose its {engine} state{own}"))
 }
 
-/// The instances, volumes and disks that `down` deletes, sorted.
+/// Returns the instances, volumes and disks that `down` deletes, sorted.
 pub async fn of_down(host: &Host, cluster: &ClusterName) -> Vec<Deletion> {
     let layout = host.layout(cluster);
     let mut found = Vec::new();
@@ -117,13 +117,13 @@ pub async fn of_down(host: &Host, cluster: &ClusterName) -> Vec<Deletion> {
     found
 }
 
-/// The instances and volumes of these members.
+/// Returns the instances and volumes of these members.
 async fn instances(layout: &Layout, record: &Record, nodes: &[NodeName]) -> Vec<Deletion> {
     let engine = record.engine.facts().filter(|_| state_disk::has_pools(record.engine) && !nodes.is_empty());
     let Some(engine) = engine else { return Vec::new() };
     let mut running: Vec<&NodeName> =
         record.members.iter().filter(|node| supervise::observe(&layout.node(node)).is_some()).collect();
-    // A node that is reset may hang, so the others are asked first.
+    // A node that is being reset may be hung, so query the others first.
     running.sort_by_key(|node| nodes.contains(node));
     let agents: Vec<_> =
         running.into_iter().filter_map(|node| down::agent(layout, node)).take(ASKED).collect();

@@ -1,26 +1,27 @@
-//! Checks the desired nodes against the disk files that exist, before `up` plans anything.
+//! Checks the desired nodes against existing disk files before `up` makes a plan.
 
 use crate::{ClusterError, Events, Layout, Record, desired::Desired, files, observe, remote};
 use stead_machine::{MachineSpec, spec::MachineDisk};
 use stead_model::NodeSpec;
 
-/// Refuses to treat a cluster as new while its nodes have disks. The record is written before any disk, so it was lost.
+/// Fails if a cluster has no record but its nodes have disks. The record is written before any disk, so it must have
+/// been lost.
 pub(super) fn require_none(layout: &Layout) -> Result<(), ClusterError> {
     if layout.existing_nodes()?.iter().all(|node| observe::disk_files(layout, node).is_empty()) {
         return Ok(());
     }
-    let why = "it is missing, but the cluster's nodes have disks".to_owned();
+    let why = "the file is missing, but the cluster's nodes have disks".to_owned();
     Err(ClusterError::Damaged { path: layout.record(), why })
 }
 
-/// The disk that holds the engine's pool.
+/// Returns the disk that holds the engine's storage pool.
 fn pool_disk<'m>(machine: &'m MachineSpec, spec: &NodeSpec) -> Option<&'m MachineDisk> {
     let serial = spec.engine.as_ref()?.storage_disk.as_ref()?;
     machine.disks.iter().find(|disk| disk.serial == *serial && machine.hosting.is_none())
 }
 
-/// Refuses a cluster file that drops or renames the storage disk of a member, and warns if such a disk's file is missing.
-/// Either way the member would start without its instances.
+/// Fails if the cluster file removes or renames a member's storage disk, and warns if that disk's file is missing. In
+/// both cases the member would start without its instances.
 pub(super) fn check_pools(
     layout: &Layout,
     record: &Record,
@@ -44,7 +45,7 @@ pub(super) fn check_pools(
                 });
             }
             (true, false) => events.warning(format!(
-                "the storage disk of {name} is missing: its instances cannot start until {} is restored",
+                "the storage disk of {name} is missing; its instances cannot start until {} is restored",
                 file.display()
             )),
             _ => {}

@@ -1,6 +1,6 @@
-//! Stories of a cluster: sequences of files and failures, and the resulting plans, in `golden/`.
+//! Scenario tests: sequences of cluster files and failures, with the resulting plans stored in `golden/`.
 //!
-//! Plans are made, checked and executed by the same code as on a host; the cluster is in memory ([`town`]).
+//! The real planner, checker and executor run against a simulated cluster ([`simulator`]).
 
 mod random;
 mod town;
@@ -9,7 +9,7 @@ use crate::fixtures::DATA;
 use stead_model::EngineKind;
 use town::Town;
 
-/// A story: what happens, and the results.
+/// A sequence of events, and the transcript that is compared with a golden file.
 struct Story {
     town: Town,
     text: String,
@@ -25,7 +25,7 @@ impl Story {
         }
         self.text.push_str(&format!("## {heading}\n"));
     }
-    /// `up` with this file and an image whose root layer has this number.
+    /// Runs `up` with this cluster file. `layer` selects the image's root layer.
     fn up(&mut self, yaml: &str, layer: u8) {
         self.tell(&format!("up: {}, image {layer}", yaml.replace('\n', "; ")));
         self.text.push_str(&self.town.up(yaml, layer));
@@ -142,9 +142,9 @@ fn a_removal_is_cut_short() {
         t.cut_removal_short("node3", "node1", false)
     });
     s.up("nodes: 3", 1);
-    s.happens("`scale 2` is killed, and the engine goes on", |t| t.cut_removal_short("node3", "node1", true));
+    s.happens("`scale 2` is killed, and the engine finishes the removal", |t| t.cut_removal_short("node3", "node1", true));
     s.up("nodes: 3", 1);
-    s.happens("`scale 2` is killed, the engine goes on, node1 crashes", |t| {
+    s.happens("`scale 2` is killed, the engine finishes the removal, node1 crashes", |t| {
         t.cut_removal_short("node3", "node1", true);
         t.crash("node1");
     });
@@ -160,7 +160,7 @@ fn a_removal_is_cut_short() {
 fn a_removal_goes_on_while_its_node_is_taken_back() {
     let mut s = Story::new(EngineKind::Incus);
     s.up("nodes: 2", 1);
-    s.happens("`scale 1` is killed; node1 removes node2 as soon as it is asked about it", |t| {
+    s.happens("`scale 1` is killed; node1 finishes removing node2 during the readmission", |t| {
         t.cut_removal_short("node2", "node1", false);
         t.when("node2: restore in incus through node1: its removal was interrupted", |t| t.expel("node2"));
     });
@@ -223,7 +223,7 @@ fn the_member_that_others_join_through_dies() {
     s.end("the-seed-dies");
 }
 
-/// A command does not give up the remaining state if its plan did not say so.
+/// A command never discards the remaining state unless its first plan said so.
 #[test]
 fn the_quorum_dies_with_the_member_that_others_join_through() {
     let mut s = Story::new(EngineKind::Incus);
@@ -240,7 +240,7 @@ fn the_quorum_dies_with_the_member_that_others_join_through() {
 fn the_member_that_others_join_through_dies_each_time() {
     let mut s = Story::new(EngineKind::Incus);
     s.up(&data(3), 1);
-    s.happens("whoever node4 joins through crashes", |t| {
+    s.happens("every member that node4 joins through crashes", |t| {
         for through in ["node1", "node2", "node1", "node2"] {
             t.when(&format!("node4: join incus through {through}"), move |t| t.crash(through));
         }
@@ -253,7 +253,7 @@ fn the_member_that_others_join_through_dies_each_time() {
 #[test]
 fn the_first_node_does_not_start() {
     let mut s = Story::new(EngineKind::Incus);
-    s.happens("node1 ends before its agent answers", |t| {
+    s.happens("node1 exits before its agent responds", |t| {
         t.when("node1: wait for its agent", |t| t.crash("node1"));
     });
     s.up("nodes: 2", 1);
@@ -265,7 +265,7 @@ fn the_first_node_does_not_start() {
 fn a_member_does_not_come_back_from_a_rolling_change() {
     let mut s = Story::new(EngineKind::Incus);
     s.up(&data(3), 1);
-    s.happens("node1 ends before its agent answers", |t| {
+    s.happens("node1 exits before its agent responds", |t| {
         t.when("node1: wait for its agent", |t| t.crash("node1"));
     });
     s.up(&data(3), 2);
@@ -283,7 +283,7 @@ fn nodes_are_replaced_by_others() {
     s.end("nodes-are-replaced");
 }
 
-/// A cluster file for Kubernetes.
+/// Returns a cluster file for Kubernetes.
 fn kubernetes(nodes: u32, control_planes: u32, with_data: bool) -> String {
     let machine = if with_data { format!("\n{DATA}") } else { String::new() };
     format!("nodes: {nodes}\nkubernetes: {{control_planes: {control_planes}}}{machine}")

@@ -1,4 +1,5 @@
-//! Random stories and worlds: plans pass their check and reach the desired state, and broken plans do not pass.
+//! Property tests on random scenarios and cluster states: plans pass the checker and reach the desired state, and
+//! mutated plans are rejected.
 
 use super::{data, town::Town};
 use crate::{
@@ -12,7 +13,7 @@ use crate::{
 use proptest::{prelude::*, sample::Index};
 use stead_model::{EngineKind, agent::EngineState};
 
-/// An event in a story.
+/// An event in a random scenario.
 #[derive(Debug, Clone)]
 enum Turn {
     Up { nodes: u32, data: bool, image: u8 },
@@ -33,7 +34,7 @@ fn turn() -> impl Strategy<Value = Turn> {
     ]
 }
 
-/// A cluster file for an engine with so many control planes, if it has such.
+/// Returns a cluster file for the engine, with `planes` control planes if it is Kubernetes.
 fn file(nodes: u32, with_data: bool, (engine, planes): Engine) -> String {
     let nodes = if engine.has_control_planes() { nodes.max(planes) } else { nodes };
     let mut file = if with_data { data(nodes) } else { format!("nodes: {nodes}") };
@@ -43,7 +44,7 @@ fn file(nodes: u32, with_data: bool, (engine, planes): Engine) -> String {
     file
 }
 
-/// An engine, and the number of its control planes.
+/// An engine and its number of control planes.
 type Engine = (EngineKind, u32);
 
 fn engine() -> impl Strategy<Value = Engine> {
@@ -55,7 +56,7 @@ fn engine() -> impl Strategy<Value = Engine> {
     ]
 }
 
-/// A random world and a file for it.
+/// Generates a random pair of desired and observed states.
 fn world() -> impl Strategy<Value = (Desired, Observed)> {
     let state = prop_oneof![
         4 => Just(Some(EngineState::Online)),
@@ -113,7 +114,7 @@ fn world() -> impl Strategy<Value = (Desired, Observed)> {
         })
 }
 
-/// The plan without one step; the steps that waited for it inherit its waits.
+/// Returns the plan without one step. Steps that depended on it inherit its dependencies.
 fn without(plan: &Plan, id: StepId) -> Plan {
     let mut broken = plan.clone();
     let after = broken.steps.iter().find(|s| s.id == id).unwrap().after.clone();
@@ -127,7 +128,7 @@ fn without(plan: &Plan, id: StepId) -> Plan {
     broken
 }
 
-/// Whether `then` waits for `first`, directly or indirectly.
+/// Returns whether `then` depends on `first`, directly or indirectly.
 fn waits(plan: &Plan, then: StepId, first: StepId) -> bool {
     let step: &Step = plan.steps.iter().find(|s| s.id == then).unwrap();
     step.after.iter().any(|s| *s == first || waits(plan, *s, first))
@@ -136,7 +137,7 @@ fn waits(plan: &Plan, then: StepId, first: StepId) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
-    /// For every world the plan passes the check, and planning again gives the same plan.
+    /// Every plan passes the checker, and planning is deterministic.
     #[test]
     fn every_plan_is_sound((desired, observed) in world()) {
         let made = plan(&desired, &observed);
@@ -146,8 +147,8 @@ proptest! {
         prop_assert_eq!(numbers, (1..=made.steps.len() as u32).collect::<Vec<_>>());
     }
 
-    /// Whatever happens between commands, `up` leads to the desired cluster and keeps an existing quorum all the time;
-    /// afterwards there is nothing to do.
+    /// Whatever happens between commands, `up` reaches the desired state without losing an existing quorum, and a
+    /// second `up` has nothing to do.
     #[test]
     fn every_story_ends_well(engine in engine(), turns in prop::collection::vec(turn(), 1..12)) {
         let mut town = Town::new(engine.0);
@@ -168,13 +169,13 @@ proptest! {
             let nodes = town.nodes();
             match turn {
                 Turn::Up { nodes, data, image } => {
-                    // Missing voters are not given up.
+                    // Do not scale in while voters are missing.
                     let there = if town.has_quorum() { 0 } else { town.nodes().len() as u32 };
                     last = (file(nodes.max(there), data, engine), image);
                     up(&mut town, &last)?;
                 }
                 Turn::Crash(at) => town.crash(at.get(&nodes).as_str()),
-                // No plan restores a majority of voters that is lost with its disks.
+                // No plan can recover once a majority of voters has lost its disks.
                 Turn::LoseDisk(at) if !town.votes(at.get(&nodes)) => town.lose_disk(at.get(&nodes).as_str()),
                 Turn::LoseDisk(_) => {}
                 Turn::Reboot => town.reboot(),
@@ -191,7 +192,6 @@ proptest! {
         prop_assert!(settled.is_empty(), "{}", settled);
     }
 
-    /// A plan that lacks one of its steps is refused.
     #[test]
     fn a_plan_that_lacks_a_step_is_refused((desired, observed) in world()) {
         let made = plan(&desired, &observed);
@@ -201,7 +201,6 @@ proptest! {
         }
     }
 
-    /// A plan that leaves out one of its deletions is refused.
     #[test]
     fn a_plan_that_hides_a_deletion_is_refused((desired, observed) in world()) {
         let made = plan(&desired, &observed);
@@ -213,18 +212,18 @@ proptest! {
         }
     }
 
-    /// A plan in which a step lacks a necessary wait is refused.
+    /// Removing any necessary dependency invalidates the plan.
     #[test]
     fn a_plan_that_does_not_wait_is_refused((desired, observed) in world()) {
         let made = plan(&desired, &observed);
-        // A permanently missing member may be removed at any time.
+        // A permanently lost member may be removed at any time.
         let bound = |s: &&Step| !matches!(s.action, Action::Remove { .. });
         for step in made.steps.iter().filter(bound) {
             let at = step.id.0 as usize - 1;
             for on in &step.after {
                 let mut broken = made.clone();
                 broken.steps[at].after.retain(|s| s != on);
-                // It may still wait for it indirectly.
+                // The dependency may still hold indirectly.
                 if !waits(&broken, step.id, *on) {
                     let checked = check(&broken, &desired, &observed);
                     prop_assert!(checked.is_err(), "{} not after {}:\n{}", step.id, on, made);
@@ -233,7 +232,7 @@ proptest! {
         }
     }
 
-    /// A plan whose steps contradict their waits in order is refused.
+    /// A step may not precede its dependencies.
     #[test]
     fn a_plan_in_another_order_is_refused((desired, observed) in world()) {
         let made = plan(&desired, &observed);
@@ -251,7 +250,7 @@ proptest! {
         }
     }
 
-    /// A plan that goes through another node, or in another manner, is refused.
+    /// Changing a step's intermediary or its stop mode invalidates the plan.
     #[test]
     fn a_plan_that_goes_astray_is_refused((desired, observed) in world()) {
         let made = plan(&desired, &observed);

@@ -1,5 +1,5 @@
-//! A cluster in memory: machines that run or not, an engine cluster with members and voters, and failures that happen
-//! when a step begins.
+//! A simulated cluster: machines, an engine cluster with members and voters, and failures that trigger when a given
+//! step begins.
 
 use crate::{
     ClusterError, Events, Plan,
@@ -17,43 +17,41 @@ use std::{
 use stead_machine::{MachinePhase, MachineSpec, network::HostNetworkSpec};
 use stead_model::{EngineKind, NodeName, NodeSpec, agent::EngineState, node::EngineRole};
 
-/// How many turns of others a wait may take before it times out.
+/// How many times a wait step yields before it times out.
 const PATIENCE: u32 = 200;
 
-/// A node of the town.
 #[derive(Clone)]
 struct House {
     machine: MachineSpec,
     spec: NodeSpec,
     keeps_state: bool,
     runs: bool,
-    /// The number of the engine cluster whose state it has.
+    /// The number of the engine cluster whose state this node holds.
     state: Option<u32>,
 }
 
-/// State of the town.
 #[derive(Clone, Default)]
 struct Facts {
     network: Option<HostNetworkSpec>,
     network_runs: bool,
     houses: BTreeMap<NodeName, House>,
-    /// The record.
+    /// The members according to the cluster record.
     members: BTreeSet<NodeName>,
     leaving: BTreeMap<NodeName, NodeName>,
-    /// The engine cluster: its number, members and voters.
+    /// The current engine cluster's number. Its members are in `registry`.
     cluster: u32,
     registry: BTreeSet<NodeName>,
     voters: BTreeSet<NodeName>,
     evacuated: BTreeSet<NodeName>,
-    /// Whether the executed plan forms a new engine cluster.
+    /// Whether the current plan initialises a new engine cluster.
     anew: bool,
-    /// Moments at which a cluster lost its quorum.
+    /// The steps during which the cluster lost quorum.
     outages: Vec<String>,
 }
 
 type Trigger = (String, Box<dyn FnOnce(&mut Town)>);
 
-/// The town, and its future events.
+/// A simulated cluster and its scheduled failures.
 pub(super) struct Town {
     engine: EngineKind,
     facts: RefCell<Facts>,
@@ -86,13 +84,12 @@ impl Facts {
         let runs = self.houses.get(node).is_some_and(|h| h.runs);
         runs && matches!(self.engine(node), EngineState::Online | EngineState::Evacuated)
     }
-    /// Whether a node only works in the cluster.
     fn is_worker(&self, node: &NodeName) -> bool {
         let engine = self.houses.get(node).and_then(|h| h.spec.engine.as_ref());
         engine.and_then(|e| e.kubernetes.as_ref()).is_some_and(|part| !part.control_plane)
     }
-    /// The engines have three voters, or one while there are fewer than three members. Every control plane of Kubernetes
-    /// votes.
+    /// Assigns voters like the engines do: three for Incus and LXD, or one with fewer than three members. On Kubernetes
+    /// every control plane votes.
     fn choose_voters(&mut self) {
         if self.houses.values().any(|h| h.spec.engine.as_ref().is_some_and(|e| e.kubernetes.is_some())) {
             self.voters = self.registry.iter().filter(|m| !self.is_worker(m)).cloned().collect();
@@ -118,7 +115,7 @@ impl Facts {
             }
         }
     }
-    /// Another member becomes a voter instead of this one, which is told to end.
+    /// Transfers this node's vote to another member before a clean shutdown.
     fn hands_over(&mut self, node: &NodeName) {
         let may =
             |m: &&NodeName| *m != node && self.is_there(m) && !self.voters.contains(*m) && !self.is_worker(m);
@@ -144,14 +141,14 @@ impl Town {
         let desired = want("nodes: 1", 1, engine);
         Self { engine, facts: RefCell::default(), desired, triggers: RefCell::default() }
     }
-    /// Sets the desired state from this file.
+    /// Sets the desired state from a cluster file.
     pub(super) fn file(&mut self, yaml: &str, layer: u8) {
         self.desired = want(yaml, layer, self.engine);
     }
     pub(super) fn desired(&self) -> &Desired {
         &self.desired
     }
-    /// Runs `up`; returns the plans and their results.
+    /// Runs `up` and returns a transcript of the plans and the outcome.
     pub(super) fn up(&mut self, yaml: &str, layer: u8) -> String {
         self.file(yaml, layer);
         let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
@@ -161,7 +158,7 @@ impl Town {
         while let Ok(Event::Warning { text }) = receiver.try_recv() {
             said.push(text);
         }
-        let mut again = said.iter().filter(|t| t.starts_with("planned again"));
+        let mut again = said.iter().filter(|t| t.starts_with("replanning"));
         match result {
             Ok((first, later)) => {
                 out.push_str(&first.to_string());
@@ -183,16 +180,16 @@ impl Town {
         let desired = self.desired.clone();
         runtime.block_on(converge(self, &desired, events))
     }
-    /// Every node and its state.
+    /// Formats the state of every node.
     pub(super) fn state(&self) -> String {
         let f = self.facts.borrow();
         let nodes = f.houses.iter().map(|(node, h)| match (h.runs, self.engine) {
             (false, _) => format!("{node} down"),
-            (true, EngineKind::None) => format!("{node} runs"),
+            (true, EngineKind::None) => format!("{node} running"),
             (true, _) => format!("{node} {}", crate::health::word(&f.engine(node))),
         });
         let nodes = nodes.collect::<Vec<_>>().join(", ");
-        format!("-> {}\n", if nodes.is_empty() { "nothing is there" } else { &nodes })
+        format!("-> {}\n", if nodes.is_empty() { "no nodes" } else { &nodes })
     }
     pub(super) fn observed(&self) -> Observed {
         let f = self.facts.borrow();
@@ -216,19 +213,18 @@ impl Town {
             records: Some(Vec::new()),
         }
     }
-    /// Every existing node.
     pub(super) fn nodes(&self) -> Vec<NodeName> {
         self.facts.borrow().houses.keys().cloned().collect()
     }
-    /// Whether a majority of the voters is running.
+    /// Returns whether a majority of the voters is running.
     pub(super) fn has_quorum(&self) -> bool {
         self.facts.borrow().quorum()
     }
-    /// Whether a member has a vote.
+    /// Returns whether the member is a voter.
     pub(super) fn votes(&self, node: &NodeName) -> bool {
         self.facts.borrow().voters.contains(node)
     }
-    /// Whether a member could be asked to remove another.
+    /// Returns whether `through` could be asked to remove `node`.
     pub(super) fn may_remove(&self, node: &NodeName, through: &NodeName) -> bool {
         let f = self.facts.borrow();
         node != through
@@ -237,7 +233,7 @@ impl Town {
             && f.online(node)
             && f.online(through)
     }
-    /// Whether all wanted nodes run and are online members.
+    /// Returns whether all desired nodes are running and online.
     pub(super) fn is_well(&self) -> bool {
         let f = self.facts.borrow();
         let names: BTreeSet<&NodeName> = self.desired.nodes.iter().map(|d| &d.machine.name).collect();
@@ -245,18 +241,18 @@ impl Town {
         let well = |n: &&NodeName| {
             f.houses.get(*n).is_some_and(|h| h.runs) && (self.engine.is_none() || f.online(n))
         };
-        // Somebody may have evacuated a member; what was drained for a restart takes work again.
+        // An evacuated Incus member counts as healthy, but a drained Kubernetes node must have been uncordoned.
         let drained = self.engine.has_control_planes() && !f.evacuated.is_empty();
         names == houses && names.iter().all(well) && !drained
     }
-    /// Moments at which the cluster lost its quorum, since the last call.
+    /// Returns the steps during which the cluster lost quorum since the last call.
     pub(super) fn outages(&self) -> Vec<String> {
         std::mem::take(&mut self.facts.borrow_mut().outages)
     }
 
-    // Events.
+    // Failure injection.
 
-    /// Sets an event for when the step with this text begins.
+    /// Schedules `happens` to run when the step with this description begins.
     pub(super) fn when(&mut self, step: &str, happens: impl FnOnce(&mut Town) + 'static) {
         self.triggers.get_mut().push((step.to_owned(), Box::new(happens)));
     }
@@ -273,11 +269,12 @@ impl Town {
     pub(super) fn lose_disk(&mut self, node: &str) {
         self.facts.get_mut().houses.get_mut(&name(node)).unwrap().state = None;
     }
-    /// The engine removes the member.
+    /// Simulates the engine removing a member.
     pub(super) fn expel(&mut self, node: &str) {
         self.facts.get_mut().leaves(&name(node));
     }
-    /// A command that has begun to remove a member is killed; `removed`: the engine completes the removal.
+    /// Simulates a command being killed while it removes a member. If `removed` is set, the engine completes the
+    /// removal.
     pub(super) fn cut_removal_short(&mut self, node: &str, through: &str, removed: bool) {
         let f = self.facts.get_mut();
         f.leaving.insert(name(node), name(through));
@@ -287,7 +284,7 @@ impl Town {
         }
     }
 
-    /// Begins a step and triggers its events.
+    /// Runs the failure scheduled for this step, if any.
     fn begins(&self, action: &Action) {
         let text = text(action, self.engine);
         let mut triggers = self.triggers.borrow_mut();
@@ -304,13 +301,13 @@ impl Town {
             self.facts.replace(town.facts.into_inner());
         }
     }
-    /// Waits until something is true.
+    /// Yields until the condition holds.
     async fn until(&self, node: &NodeName, what: &str, is: impl Fn(&Facts) -> bool) -> Result<(), Setback> {
         for _ in 0..PATIENCE {
             if !self.facts.borrow().houses.get(node).is_some_and(|h| h.runs) {
                 return Err(Setback::Failed(failure(
                     node,
-                    &format!("its machine ended while waiting for {what}"),
+                    &format!("its machine exited while waiting for {what}"),
                 )));
             }
             if is(&self.facts.borrow()) {
@@ -325,11 +322,11 @@ impl Town {
         f.members.insert(node.clone());
         f.leaving.remove(node);
     }
-    /// Refuses an unusable member.
+    /// Marks the plan as stale if `through` is not online.
     fn goes_through(&self, node: &NodeName, through: &NodeName) -> Result<(), Setback> {
         match self.facts.borrow().online(through) {
             true => Ok(()),
-            false => Err(Setback::Moved(format!("{node} cannot go through {through}: it is not online"))),
+            false => Err(Setback::Moved(format!("cannot manage {node} through {through}: it is not online"))),
         }
     }
     async fn act(&self, action: &Action) -> Result<(), Setback> {
@@ -355,13 +352,13 @@ impl Town {
                 let want = self.desired.nodes.iter().find(|d| &d.machine.name == node).unwrap();
                 let mut f = self.facts.borrow_mut();
                 let old = f.houses.get(node);
-                assert!(!old.is_some_and(|h| h.runs), "{node} is started a second time");
+                assert!(!old.is_some_and(|h| h.runs), "{node} is started twice");
                 let mut spec = want.spec.clone();
                 let state =
                     old.filter(|h| h.keeps_state).and_then(|h| h.state).filter(|_| want.data_disk.is_some());
                 if *initialises {
                     spec.engine.as_mut().unwrap().role = EngineRole::Init;
-                    assert!(state.is_none(), "{node} initialises over what it has");
+                    assert!(state.is_none(), "{node} initialises a new cluster over existing state");
                     f.cluster += 1;
                     f.registry = BTreeSet::from([node.clone()]);
                     f.voters = f.registry.clone();
@@ -377,24 +374,24 @@ impl Town {
                 f.houses.insert(node.clone(), house);
             }
             Action::AwaitServices { node } | Action::AwaitAgent { node } => {
-                self.until(node, "its services to run", |_| true).await?;
+                self.until(node, "its services to start", |_| true).await?;
             }
             Action::Initialise { node } => {
-                self.until(node, "its engine to be online", |f| f.online(node)).await?;
+                self.until(node, "its engine to come online", |f| f.online(node)).await?;
                 let mut f = self.facts.borrow_mut();
                 f.houses.get_mut(node).unwrap().spec.engine.as_mut().unwrap().role = EngineRole::Join;
                 f.members.insert(node.clone());
             }
             Action::AwaitMember { node } => {
                 let waits = |f: &Facts| f.engine(node) == EngineState::Waiting;
-                self.until(node, "its engine to be online", |f| f.online(node) || waits(f)).await?;
+                self.until(node, "its engine to come online", |f| f.online(node) || waits(f)).await?;
                 if waits(&self.facts.borrow()) {
                     return Err(Setback::Moved(format!("{node} is no longer a member")));
                 }
                 self.remember(node);
             }
             Action::Backup { node } => {
-                self.until(node, "its engine to be online", |f| f.online(node)).await?;
+                self.until(node, "its engine to come online", |f| f.online(node)).await?;
             }
             Action::Drain { node, through } => {
                 self.facts.borrow_mut().leaving.insert(node.clone(), through.clone());
@@ -422,7 +419,7 @@ impl Town {
                     f.houses.get_mut(node).unwrap().state = Some(cluster);
                     f.choose_voters();
                 }
-                self.until(node, "its engine to be online", |f| f.online(node)).await?;
+                self.until(node, "its engine to come online", |f| f.online(node)).await?;
                 self.remember(node);
             }
             Action::Evacuate { node, through, .. } | Action::Remove { node, through } => {
@@ -435,11 +432,11 @@ impl Town {
             }
             Action::Delete { node } => {
                 let house = self.facts.borrow_mut().houses.remove(node);
-                assert!(!house.is_some_and(|h| h.runs), "{node} is deleted while it runs");
+                assert!(!house.is_some_and(|h| h.runs), "{node} is deleted while it is running");
             }
             Action::AwaitSteady { nodes } => {
                 for node in nodes {
-                    self.until(node, "all members to be online", |f| f.online(node)).await?;
+                    self.until(node, "all members to come online", |f| f.online(node)).await?;
                 }
             }
         }
@@ -466,12 +463,12 @@ impl World for Town {
     }
     async fn perform(&self, action: &Action) -> Result<(), Setback> {
         self.begins(action);
-        // A single member cannot be restarted otherwise.
+        // A single-member cluster cannot restart without an outage, so it is exempt.
         let had = {
             let f = self.facts.borrow();
             f.quorum() && f.registry.iter().filter(|m| !f.is_worker(m)).count() > 1 && !f.anew
         };
-        // Others go on meanwhile.
+        // Let other steps interleave.
         tokio::task::yield_now().await;
         let cluster = self.facts.borrow().cluster;
         let result = self.act(action).await;

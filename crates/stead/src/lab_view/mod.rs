@@ -1,6 +1,4 @@
-//! Views of a topology: a picture, and a page that shows traffic and faults.
-//!
-//! These modules render values; `verbs::graph` collects them.
+//! Renders a topology as an SVG picture and as a live page with traffic and faults. `stead graph` supplies the data.
 
 pub mod page;
 pub mod picture;

@@ -1,4 +1,4 @@
-//! The page of `graph --serve`: one file with a short script, which shows events of a topology and loads nothing else.
+//! The live page of `graph --serve`: a single HTML file that updates itself from server-sent events.
 
 use super::picture::Picture;
 use crate::output::size;
@@ -6,7 +6,7 @@ use maud::{DOCTYPE, PreEscaped, html};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Applies events: each has the text and the class of elements, by identifier.
+/// Applies each event, which maps element IDs to their text and class.
 const SCRIPT: &str = r#"
 const events = new EventSource("events");
 events.onmessage = event => {
@@ -21,22 +21,22 @@ events.onerror = () => { document.getElementById("state").textContent = "stead h
 "#;
 const STYLE: &str = "body { font: 15px/1.45 system-ui, sans-serif; margin: 1.5rem } h1 { font-size: 1.4rem; margin: 0 } #state { color: #777 }";
 
-/// Present state of a lab, by names of links and nodes.
+/// The current state of a lab, keyed by link and node name.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Seen {
-    /// Bytes a second on a link, in both directions together.
+    /// Bytes per second on each link, in both directions combined.
     pub rates: BTreeMap<String, u64>,
-    /// Faults of links.
+    /// The active faults of each link.
     pub faults: BTreeMap<String, String>,
-    /// Nodes that run.
+    /// The running nodes.
     pub running: Vec<String>,
 }
 
-/// The text and the class of an element.
+/// The text and CSS class of an element.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Shown(String, String);
 
-/// The page.
+/// Renders the page.
 pub fn text(name: &str, picture: &Picture<'_>) -> String {
     let page = html! {
         (DOCTYPE)
@@ -58,7 +58,7 @@ pub fn text(name: &str, picture: &Picture<'_>) -> String {
     page.into_string()
 }
 
-/// The text and class of each element.
+/// Returns the text and CSS class of each element, by ID.
 pub fn elements(picture: &Picture<'_>, seen: &Seen) -> BTreeMap<String, Shown> {
     let mut shown = BTreeMap::new();
     for (at, wire) in picture.wires.iter().enumerate() {
@@ -83,12 +83,12 @@ pub fn elements(picture: &Picture<'_>, seen: &Seen) -> BTreeMap<String, Shown> {
         let state = if running < nodes { " unwell" } else { "" };
         let text = match (running, nodes) {
             (running, nodes) if running == nodes => group.places[0].role.to_string(),
-            (_, 1) => "does not run".to_owned(),
-            (running, nodes) => format!("{running} of {nodes} run"),
+            (_, 1) => "not running".to_owned(),
+            (running, nodes) => format!("{running} of {nodes} running"),
         };
         shown.insert(format!("g{at}"), Shown(text, format!("{kind}{state}")));
     }
-    shown.insert("state".to_owned(), Shown(format!("{well} of {all} nodes run"), String::new()));
+    shown.insert("state".to_owned(), Shown(format!("{well} of {all} nodes running"), String::new()));
     shown
 }
 
@@ -117,7 +117,7 @@ mod tests {
         if command::find(browser).is_none() {
             return stead_testkit::host::skipped("a_browser_shows_what_happens", &format!("no {browser}"));
         }
-        // The page gets one event, and reports the result in its title.
+        // Feed the page one event and have it report the result in its title.
         let page = text("diamond", &picture).replace(
             r#"new EventSource("events")"#,
             &format!(

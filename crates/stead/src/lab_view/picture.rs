@@ -1,6 +1,6 @@
-//! Draws a topology as SVG: networks as ellipses and nodes as boxes, in columns from left to right.
+//! Draws a topology as SVG, with networks as ellipses and nodes as boxes, in columns from left to right.
 //!
-//! Similar nodes share a box, so that a lab of hundreds fits into a window.
+//! Similar nodes share a box, so that a lab with hundreds of nodes fits in a window.
 
 use maud::{Markup, PreEscaped, html};
 use std::collections::{BTreeMap, VecDeque};
@@ -10,35 +10,35 @@ use stead_model::{
 };
 
 const STYLE: &str = include_str!("picture.css");
-/// Distances of columns and rows, and the size of boxes, in pixels.
+/// Column and row spacing and box sizes, in pixels.
 const COLUMN: usize = 240;
 const ROW: usize = 92;
 const WIDTH: usize = 140;
 const HEIGHT: usize = 54;
 const MARGIN: usize = 20;
-/// Rounds in which rows are sorted by the rows of neighbours, so that few lines cross.
+/// How many times rows are re-sorted by their neighbours' positions, to reduce line crossings.
 const ROUNDS: usize = 8;
 
-/// A box or an ellipse: its index among groups or networks.
+/// A box or an ellipse, identified by its index among the groups or networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Thing {
     Nodes(usize),
     Network(usize),
 }
 
-/// A topology with a place for each group of nodes and each network.
+/// A topology with a position for each node group and network.
 pub struct Picture<'a> {
     topology: &'a Topology,
     pub groups: Vec<Group<'a>>,
     networks: Vec<&'a Segment>,
-    /// Column and row, in halves of a row.
+    /// Column and row of each shape. Rows are counted in half steps.
     places: BTreeMap<Thing, (usize, usize)>,
-    /// Lines between groups and networks.
+    /// The lines, as pairs of group and network index.
     pub wires: Vec<(usize, usize)>,
 }
 
 impl<'a> Picture<'a> {
-    /// Arranges a topology. The first network is left out if there are others: all nodes are on it.
+    /// Lays out a topology. The management network is omitted if there are others, because every node is on it.
     pub fn of(topology: &'a Topology) -> Self {
         let skipped = usize::from(topology.networks.len() > 1);
         let networks: Vec<&Segment> = topology.networks.iter().skip(skipped).collect();
@@ -56,13 +56,13 @@ impl<'a> Picture<'a> {
         Self { topology, groups, networks, places, wires }
     }
 
-    /// Centre of a box or an ellipse.
+    /// Returns the centre of a shape.
     fn at(&self, thing: Thing) -> (usize, usize) {
         let (column, row) = self.places.get(&thing).copied().unwrap_or_default();
         (MARGIN + WIDTH / 2 + column * COLUMN, MARGIN + HEIGHT / 2 + row * ROW / 2)
     }
 
-    /// The SVG. Boxes have the identifiers `g0`, `g1`, …, and lines `w0`, `w1`, …
+    /// Renders the SVG. Boxes have the IDs `g0`, `g1`, …, and lines `w0`, `w1`, …
     pub fn svg(&self) -> Markup {
         let all = || self.places.keys().map(|thing| self.at(*thing));
         let width = all().map(|(x, _)| x).max().unwrap_or(0) + WIDTH / 2 + MARGIN;
@@ -115,20 +115,20 @@ impl<'a> Picture<'a> {
         }
     }
 
-    /// Names of the links between a group and a network.
+    /// Returns the names of the links between a group and a network.
     pub fn names(&self, (group, network): (usize, usize)) -> impl Iterator<Item = String> {
         let network = &self.networks[network].name;
         let ends = self.groups[group].places.iter();
         ends.filter_map(move |place| Some(format!("{}:{}", place.name, place.on(network)?.name)))
     }
 
-    /// The topology as text.
+    /// Returns the topology as text.
     pub fn text(&self) -> String {
         self.topology.to_string()
     }
 }
 
-/// Places things in columns by their distance from the first group, and in rows near their neighbours.
+/// Assigns shapes to columns by their distance from the first group, and to rows close to their neighbours.
 fn arrange(groups: usize, networks: usize, wires: &[(usize, usize)]) -> BTreeMap<Thing, (usize, usize)> {
     let neighbours = |thing: Thing| -> Vec<Thing> {
         let other = |&(group, network): &(usize, usize)| match thing {
@@ -155,7 +155,7 @@ fn arrange(groups: usize, networks: usize, wires: &[(usize, usize)]) -> BTreeMap
     let highest = rows.iter().map(Vec::len).max().unwrap_or(0);
     let place = |rows: &[Vec<Thing>]| -> BTreeMap<Thing, (usize, usize)> {
         let column = |(x, things): (usize, &Vec<Thing>)| {
-            // Centres the column.
+            // Centre the column vertically.
             let top = highest - things.len();
             things.iter().enumerate().map(move |(y, thing)| (*thing, (x, top + 2 * y))).collect::<Vec<_>>()
         };
@@ -164,7 +164,7 @@ fn arrange(groups: usize, networks: usize, wires: &[(usize, usize)]) -> BTreeMap
     for _ in 0..ROUNDS {
         let places = place(&rows);
         for column in &mut rows {
-            // Mean row of the neighbours, times 1000.
+            // Sort by the neighbours' mean row, scaled by 1000.
             column.sort_by_cached_key(|thing| {
                 let near: Vec<usize> = neighbours(*thing).iter().map(|other| places[other].1).collect();
                 near.iter().sum::<usize>() * 1000 / near.len().max(1)

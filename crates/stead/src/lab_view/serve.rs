@@ -1,4 +1,4 @@
-//! Serves a page with events (server-sent events) on loopback. The address has a secret token in it.
+//! Serves one page and its server-sent events on loopback. The URL contains a secret token.
 
 use crate::error::{Doing, Error, Result};
 use futures_util::stream;
@@ -25,10 +25,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens on a port of 127.0.0.1; 0 takes a free one.
-    ///
-    /// # Errors
-    /// The port is taken.
+    /// Listens on 127.0.0.1. Port 0 picks a free port.
     pub async fn bind(port: u16) -> Result<Self> {
         let mut secret = [0; 16];
         getrandom(&mut secret, GetRandomFlags::empty()).map_err(io::Error::from)?;
@@ -38,15 +35,12 @@ impl Server {
         Ok(Self { listener, token })
     }
 
-    /// Address of the page.
-    ///
-    /// # Errors
-    /// The socket has no address.
+    /// Returns the page's URL.
     pub fn address(&self) -> Result<String> {
         Ok(format!("http://{}/{}/", self.listener.local_addr()?, self.token))
     }
 
-    /// Serves the page, and sends each event to all browsers that show it. Returns only on errors.
+    /// Serves the page and broadcasts each event to all connected browsers. Only returns on error.
     pub async fn run(self, page: String, events: watch::Receiver<String>) -> Result<()> {
         let (page, token) = (Arc::new(page), Arc::new(self.token));
         loop {
@@ -60,7 +54,7 @@ impl Server {
                     let answer = answer(&request, &page, &token, &events);
                     async move { Ok::<_, Infallible>(answer) }
                 });
-                // Errors concern this connection only.
+                // An error only affects this connection.
                 let _ = http1::Builder::new().serve_connection(TokioIo::new(socket), answer).await;
             });
         }
@@ -85,12 +79,12 @@ fn answer(
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, header::HeaderValue::from_static(kind));
     headers.insert(header::CACHE_CONTROL, header::HeaderValue::from_static("no-store"));
-    // Keeps the address, and the token in it, from other sites.
+    // Keep the URL, and with it the token, from leaking to other sites.
     headers.insert(header::REFERRER_POLICY, header::HeaderValue::from_static("no-referrer"));
     response
 }
 
-/// Compares in constant time.
+/// Compares two strings in constant time.
 fn is_same(given: &str, token: &str) -> bool {
     given.len() == token.len() && given.bytes().zip(token.bytes()).fold(0, |all, (a, b)| all | (a ^ b)) == 0
 }
@@ -99,7 +93,7 @@ fn whole(text: String) -> Body {
     Full::new(Bytes::from(text)).boxed_unsync()
 }
 
-/// Sends the latest event at once, then each new one.
+/// Streams the latest event immediately, then each new one.
 fn follow(mut events: watch::Receiver<String>) -> Body {
     events.mark_changed();
     let next = |mut events: watch::Receiver<String>| async move {

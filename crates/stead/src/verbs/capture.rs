@@ -20,7 +20,7 @@ use stead_machine::network::watch;
 use stead_model::ClusterName;
 use tokio::task::{spawn_blocking, yield_now};
 
-/// Capture the frames on links of a cluster as pcapng, until Ctrl-C
+/// Capture packets on a cluster's links as pcapng, until Ctrl-C
 ///
 /// Examples:
 ///   stead capture lab node1:eth1 -w node1.pcapng
@@ -28,12 +28,12 @@ use tokio::task::{spawn_blocking, yield_now};
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct Capture {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// Links (`NODE:INTERFACE`, `NODE:NETWORK` or a link's name), then a filter in tcpdump's syntax.
+    /// Links (`NODE:INTERFACE`, `NODE:NETWORK` or a link name), optionally followed by a tcpdump filter.
     #[arg(required = true, value_name = "LINK|FILTER")]
     words: Vec<String>,
-    /// Output file; `-` is standard output.
+    /// Output file, or `-` for stdout.
     #[arg(long, short, value_name = "FILE", default_value = "-", value_hint = ValueHint::FilePath)]
     write: PathBuf,
     /// Stop after this many frames.
@@ -45,13 +45,13 @@ impl Run for Capture {
     fn run(self, app: &App) -> Result<Exit> {
         let lab = Lab::open(&app.host, &self.cluster)?;
         let mut wires = vec![lab.wire(&self.words[0])?];
-        // The first word that names no link begins the filter.
+        // The filter starts at the first word that is not a link.
         let more = self.words[1..].iter().map_while(|word| lab.wire(word).ok());
         wires.extend(more);
         let filter = watch::filter(&self.words[wires.len()..])?;
         let to_stdout = self.write.as_os_str() == "-";
         if to_stdout && app.context.terminals.stdout {
-            let why = "a capture is binary, and standard output is a terminal";
+            let why = "cannot write a binary capture to a terminal";
             return Err(Error::bad_input_hint(
                 why,
                 "write it to a file with `-w FILE`, or pipe it to Wireshark",
@@ -67,7 +67,7 @@ impl Run for Capture {
         };
         let stop = Arc::new(eventfd(0, EventfdFlags::CLOEXEC).map_err(io::Error::from)?);
         let names: Vec<&str> = wires.iter().map(|wire| wire.name.as_str()).collect();
-        app.output.note(format_args!("capturing {}; Ctrl-C stops", names.join(", ")));
+        app.output.note(format_args!("capturing on {}; press Ctrl-C to stop", names.join(", ")));
         let (netns, count, bell) = (lab.netns().to_owned(), self.count, Arc::clone(&stop));
         let taken = app.wait(async {
             let signal = tokio::spawn(interrupted());
@@ -82,19 +82,19 @@ impl Run for Capture {
                     taken.await
                 }
             };
-            match taken.map_err(io::Error::from).context("the capture has ended")? {
+            match taken.map_err(io::Error::from).context("the capture failed")? {
                 Err(watch::WatchError::Write(e)) if e.kind() == io::ErrorKind::BrokenPipe => {
                     Err(Error::ReaderGone)
                 }
                 taken => Ok(taken?),
             }
         })?;
-        app.output.note(format_args!("{taken} frames"));
+        app.output.note(format_args!("{taken} frames captured"));
         Ok(Exit::SUCCESS)
     }
 }
 
-/// Output of a capture.
+/// The destination of a capture.
 enum Out {
     Stream(Stream),
     File(BufWriter<File>),

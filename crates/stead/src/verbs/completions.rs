@@ -6,10 +6,10 @@ use crate::{
 };
 use clap::{Args, CommandFactory};
 
-/// Print the completions of a shell.
+/// Print a shell completion script.
 #[derive(Debug, Args)]
 pub struct Completions {
-    /// The shell.
+    /// The shell to generate completions for.
     #[arg(value_enum, ignore_case = true)]
     shell: clap_complete::Shell,
 }

@@ -1,4 +1,4 @@
-//! `stead console`. The console is a file on this host, so it can be read when the node does not answer.
+//! `stead console`. The console is logged to a file on this host, so it is available even if the node is unreachable.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -15,30 +15,29 @@ use stead_cluster::{files, remote};
 use stead_machine::console;
 use stead_model::ClusterName;
 
-/// How often `--follow` looks for more. A person reads it.
+/// How often `--follow` checks for new output.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// How many lines are shown unless told otherwise.
 const LINES: u32 = 100;
 
-/// Show the console of a node (what its kernel and init print).
+/// Show a node's console output (kernel and init messages).
 #[derive(Debug, Args)]
 pub struct Console {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// The node.
+    /// Node name.
     node: String,
     #[command(flatten)]
     part: Part,
 }
 
-/// What of a console's text is shown.
+/// Selects which console output to show.
 #[derive(Debug, Args)]
 pub struct Part {
-    /// Keep printing what is added.
+    /// Keep printing new output.
     #[arg(long, short)]
     follow: bool,
-    /// Start with the last N lines.
+    /// Show the last N lines.
     #[arg(long, short = 'n', value_name = "N", default_value_t = LINES)]
     tail: u32,
 }
@@ -51,12 +50,11 @@ impl Run for Console {
 }
 
 impl Part {
-    /// From the last `tail` lines on, and whether to go on with what is added.
     pub fn new(follow: bool, tail: Option<u32>) -> Self {
         Self { follow, tail: tail.unwrap_or(LINES) }
     }
 
-    /// Prints it.
+    /// Prints the selected part of the console log at `path`.
     pub fn show(&self, app: &App, path: &Path) -> Result<Exit> {
         let text = files::tail(path, self.tail as usize);
         if !text.is_empty() {
@@ -75,7 +73,7 @@ impl Part {
                 let Ok(mut file) = File::open(path) else { continue };
                 let size = file.metadata().map_or(0, |m| m.len());
                 if size < at {
-                    at = 0; // rotated
+                    at = 0; // The log was rotated.
                 }
                 if size > at {
                     let mut more = Vec::new();

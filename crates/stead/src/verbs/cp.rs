@@ -1,7 +1,7 @@
-//! `stead cp`: files and trees, as tar streams, between here and nodes.
+//! `stead cp`: copies files and directories between this host and nodes as tar streams.
 //!
-//! Owns the rules of cp(1) about its arguments, for both directions; all is copied as `cp -a` does it. Does not own how a
-//! tree becomes a tar and back, which is `stead_agent::files`.
+//! This module applies the argument rules of cp(1) in both directions, and always copies like `cp -a`.
+//! `stead_agent::files` packs and unpacks the archives.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -25,15 +25,16 @@ use stead_agent::{
 use stead_cluster::{Record, alone::detached::Detached, remote};
 use stead_model::ClusterName;
 
-/// Copy files to and from nodes: `CLUSTER/NODE:PATH` names one there, `-` is a tar on stdin or stdout.
+/// Copy files between this host and nodes.
 ///
-/// `CLUSTER/:PATH` means all nodes of the cluster. Files from them go into one directory for each node.
+/// A path on a node is written `CLUSTER/NODE:PATH`, and `-` is a tar archive on stdin or stdout. `CLUSTER/:PATH`
+/// selects all nodes; files copied from them go into one directory per node.
 #[derive(Debug, Args)]
 pub struct Cp {
-    /// From: local paths, or `CLUSTER/NODE:PATH`, or `-` (a tar on stdin).
+    /// Local paths, `CLUSTER/NODE:PATH`, or `-` for a tar archive on stdin.
     #[arg(required = true)]
     source: Vec<String>,
-    /// To: a local directory or file, `CLUSTER/NODE:PATH`, or `-` (a tar on stdout).
+    /// A local file or directory, `CLUSTER/NODE:PATH`, or `-` for a tar archive on stdout.
     #[arg(required = true)]
     destination: String,
 }
@@ -43,7 +44,7 @@ impl Run for Cp {
         if let Some((cluster, path)) = of_all(&self.destination) {
             if self.source.iter().any(|source| source == "-") {
                 return Err(Error::bad_input(
-                    "standard input can be read once only, and there are several nodes",
+                    "cannot copy standard input to several nodes",
                 ));
             }
             for node in Record::require(&app.host.layout(&cluster.parse()?))?.spec.node_names() {
@@ -61,7 +62,7 @@ impl Run for Cp {
             };
             let sources: Vec<String> = self.source.iter().map(own).collect();
             let into = Path::new(&self.destination).join(node.as_str());
-            let shown = format!("cannot make {}", into.display());
+            let shown = format!("cannot create {}", into.display());
             fs::create_dir_all(app.context.absolute(&into)).named_by_user(shown)?;
             copy(app, &sources, &format!("{}/", into.display()), &OF_CLUSTERS)?;
         }
@@ -74,11 +75,11 @@ fn of_all(text: &str) -> Option<(&str, &str)> {
     text.split_once("/:").filter(|(cluster, _)| !cluster.contains('/') && !cluster.starts_with('.'))
 }
 
-/// Whose files are copied, and how they are written.
+/// The syntax for the remote side of a copy.
 pub struct Places<'a> {
-    /// What stands before the path: `CLUSTER/NODE`.
+    /// The part before the colon as shown in errors, such as `CLUSTER/NODE`.
     pub form: &'static str,
-    /// Finds it; `None` if the text is not of that form.
+    /// Resolves that part to a node. Returns `None` if the text has a different form.
     pub find: &'a dyn Fn(&str) -> Result<Option<Node>>,
 }
 
@@ -89,7 +90,7 @@ fn of_cluster(text: &str) -> Result<Option<Node>> {
     Ok(Some(Node::OfCluster(cluster.parse::<ClusterName>().context(text)?, node.to_owned())))
 }
 
-/// Copies as typed.
+/// Copies `sources` to `destination`, as given on the command line.
 pub fn copy(app: &App, sources: &[String], destination: &str, places: &Places<'_>) -> Result<Exit> {
     let sources = sources.iter().map(|s| place(s, places)).collect::<Result<Vec<_>>>()?;
     match place(destination, places)? {
@@ -97,7 +98,7 @@ pub fn copy(app: &App, sources: &[String], destination: &str, places: &Places<'_
             if sources.iter().any(|s| matches!(s, Place::Node(_))) {
                 return Err(Error::bad_input_hint(
                     "cannot copy from one node to another",
-                    "copy here first, or pipe one `stead cp … -` into another",
+                    "copy to this host first, or pipe one `stead cp … -` into another",
                 ));
             }
             app.wait_and_leave(to_node(app, &sources, &to))?;
@@ -106,7 +107,7 @@ pub fn copy(app: &App, sources: &[String], destination: &str, places: &Places<'_
             let mut from = Vec::new();
             for source in sources {
                 let Place::Node(source) = source else {
-                    let why = format!("one of the two paths must be on a node: {}:PATH", places.form);
+                    let why = format!("either the source or the destination must be on a node ({}:PATH)", places.form);
                     return Err(Error::bad_input(why));
                 };
                 from.push(source);
@@ -117,7 +118,7 @@ pub fn copy(app: &App, sources: &[String], destination: &str, places: &Places<'_
     Ok(Exit::SUCCESS)
 }
 
-/// Who has an agent.
+/// A cluster node or a standalone machine.
 pub enum Node {
     OfCluster(ClusterName, String),
     Machine(Detached),
@@ -147,7 +148,7 @@ fn place(text: &str, places: &Places<'_>) -> Result<Place> {
     if text == "-" {
         return Ok(Place::Stream);
     }
-    // A local path that looks like one on a node is written with ./ before it.
+    // A local path that looks like a remote one can be prefixed with `./`.
     if !text.starts_with(['/', '.'])
         && let Some((target, path)) = text.split_once(':')
         && let Some(node) = (places.find)(target)?
@@ -160,7 +161,7 @@ fn place(text: &str, places: &Places<'_>) -> Result<Place> {
     Ok(Place::Local(text.into()))
 }
 
-/// The last part of a source's path; `None` for one that has no name of its own (`.`, `..`, `/`), whose content is meant.
+/// Returns the last component of a source path, or `None` for `.`, `..` and `/`, which mean the directory's contents.
 fn own_name(path: &Path) -> Option<OsString> {
     let bytes = path.as_os_str().as_bytes();
     let bare = bytes.iter().rposition(|b| *b != b'/').map_or(&b""[..], |end| &bytes[..=end]);
@@ -170,19 +171,20 @@ fn own_name(path: &Path) -> Option<OsString> {
     }
 }
 
-/// Where a copy goes.
+/// Where a source is copied to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Goes {
-    /// Into this directory under this name.
+    /// Into this directory, under this name.
     Under(PathBuf, OsString),
-    /// What is in the source, into this directory.
+    /// The source's contents go into this directory.
     Into(PathBuf),
 }
 
-/// Why there is no such copy: a fragment about the destination.
+/// A phrase that explains why the destination is invalid.
 type Refusal = &'static str;
 
-/// The rules of cp(1): `name` is the source's own, `is_dir` whether it is a directory, `to_dir` whether the destination is.
+/// Applies the rules of cp(1). `name` and `is_dir` describe the source, and `to_dir` is whether the destination is a
+/// directory.
 fn goes(name: Option<&OsStr>, is_dir: bool, to: &Path, to_dir: bool, several: bool) -> Result<Goes, Refusal> {
     if to_dir {
         return Ok(match name {
@@ -199,7 +201,7 @@ fn goes(name: Option<&OsStr>, is_dir: bool, to: &Path, to_dir: bool, several: bo
     }
 }
 
-/// A failure in speaking to the node. One at our own end (nobody reads the tar any more) is not the node's.
+/// Converts a client error. A broken pipe on our side is not reported as a node failure.
 fn failed(e: ClientError) -> Error {
     match &e {
         ClientError::Local { source, .. } if source.kind() == io::ErrorKind::BrokenPipe => Error::ReaderGone,
@@ -210,7 +212,7 @@ fn failed(e: ClientError) -> Error {
 async fn from_nodes(app: &App, from: &[OnNode], to: &Place) -> Result<()> {
     let Place::Local(to) = to else {
         let [one] = from else {
-            return Err(Error::bad_input("several sources do not go into one tar on stdout"));
+            return Err(Error::bad_input("only one source can be written to stdout"));
         };
         let client = one.node.connect(app)?;
         let stream = &mut tokio::io::stdout();
@@ -220,7 +222,7 @@ async fn from_nodes(app: &App, from: &[OnNode], to: &Place) -> Result<()> {
     let mut left_out = Ok(());
     for source in from {
         let client = source.node.connect(app)?;
-        // Spooled, so that nothing half-made is left when the connection breaks.
+        // Spool to a file first, so that a broken connection leaves no partial copy.
         let mut spool = tokio::fs::File::from_std(spool(app)?);
         client.get_files(&source.path, &mut spool).await.map_err(failed)?;
         let mut spool = spool.into_std().await;
@@ -242,21 +244,21 @@ fn spool(app: &App) -> Result<File> {
     )
     .map(File::from)
     .map_err(io::Error::from)
-    .context(format!("cannot make a temporary file in {}", dir.display()))
+    .context(format!("cannot create a temporary file in {}", dir.display()))
 }
 
-/// Unpacks what a node sent of `source` at `to` (`local` as an absolute path). The inner error is of what was left out.
+/// Unpacks the archive of `source` at `to`, whose absolute path is `local`. The inner error reports skipped entries.
 fn unpack(mut tar: File, source: &Path, to: &Path, local: &Path, several: bool) -> Result<Result<()>> {
     let refuse = |why: &str| Error::bad_input(format!("{} {why}", to.display()));
     if local.metadata().is_ok_and(|m| !m.is_file() && !m.is_dir()) {
-        return Err(refuse("is neither a file nor a directory; `-` writes a tar to standard output"));
+        return Err(refuse("is not a regular file or directory; use `-` to write a tar archive to stdout"));
     }
     let slash = to.as_os_str().as_bytes().ends_with(b"/");
-    // `absolute` takes a slash at the end away.
+    // `absolute` strips a trailing slash, so restore it.
     let shaped = if slash { local.join("") } else { local.to_owned() };
     let goes = goes(
         own_name(source).as_deref(),
-        is_tree(&mut &tar).context("the node sent no tar")?,
+        is_tree(&mut &tar).context("the node did not send a tar archive")?,
         &shaped,
         local.is_dir(),
         several,
@@ -286,10 +288,10 @@ async fn to_node(app: &App, sources: &[Place], to: &OnNode) -> Result<()> {
     let mut copies = Vec::new();
     for source in sources {
         let Place::Local(path) = source else {
-            return Err(Error::bad_input("a tar on stdin is the only source"));
+            return Err(Error::bad_input("`-` cannot be combined with other sources"));
         };
         let shown = path.display();
-        // `absolute` takes away what makes the kernel follow a link.
+        // `absolute` strips the trailing `/` or `.` that makes the kernel follow a symlink.
         let local = app.context.absolute(path);
         let local = if follows(path) { local.join(".") } else { local };
         let source = Source::find(local).named_by_user(format!("cannot read {shown}"))?;
@@ -297,7 +299,7 @@ async fn to_node(app: &App, sources: &[Place], to: &OnNode) -> Result<()> {
             .map_err(|why| Error::bad_input(format!("{} {why} on {}", to.path, client.node())))?;
         copies.push((shown, source, goes));
     }
-    // One tar for each directory: all copies of one command go into the same, unless there is one copy only.
+    // One archive is enough, because multiple sources always go into the same directory.
     let mut spool = spool(app)?;
     let mut packer = Packer::new(&mut spool);
     let mut dir = PathBuf::from(&to.path);
@@ -317,12 +319,12 @@ async fn to_node(app: &App, sources: &[Place], to: &OnNode) -> Result<()> {
 }
 
 async fn put(client: &Client, dir: &Path, spool: File) -> Result<()> {
-    // Both came from an argument, which is text.
+    // The path came from a UTF-8 argument, so this is lossless.
     let dir = dir.to_string_lossy();
     client.put_files(&dir, &mut tokio::fs::File::from_std(spool)).await.map_err(failed)
 }
 
-/// Whether a path means what a link at its end leads to: it ends in `/`, `.` or `..`.
+/// Returns whether a trailing symlink in the path is followed, which is the case if it ends in `/`, `.` or `..`.
 fn follows(path: &Path) -> bool {
     path.as_os_str().as_bytes().ends_with(b"/") || own_name(path).is_none()
 }
@@ -343,7 +345,7 @@ mod tests {
         assert_eq!([of_all("./demo/:/x"), of_all("a/b/:/x"), of_all("demo/n:/x")], [None; 3]);
     }
 
-    /// The table of cp(1): `-` stands for a refusal.
+    /// The behaviour of cp(1). `-` marks a rejected combination.
     #[test]
     fn arguments_mean_what_they_mean_to_cp() {
         for (source, is_dir, to, to_dir, several, want) in [

@@ -15,19 +15,19 @@ use stead_cluster::{
 };
 use stead_model::ClusterName;
 
-/// Take a cluster down and delete everything that belongs to it.
+/// Stop a cluster and delete all of its data.
 #[derive(Debug, Args)]
 pub struct Down {
-    /// The cluster.
+    /// Cluster name.
     #[arg(required_unless_present = "all")]
     cluster: Option<ClusterName>,
-    /// Stop the nodes cleanly and keep their disks: `up` continues with them.
+    /// Shut the nodes down cleanly and keep their disks, so that `up` can restart the cluster.
     #[arg(long)]
     keep_disks: bool,
-    /// Stop all running clusters, until `stead up --all` starts them again.
+    /// Stop all running clusters. `stead up --all` restarts them.
     #[arg(long, requires = "keep_disks", conflicts_with = "cluster")]
     all: bool,
-    /// Succeed when there is no such cluster.
+    /// Succeed even if the cluster does not exist.
     #[arg(long)]
     if_exists: bool,
 }
@@ -54,16 +54,16 @@ impl Run for Down {
             Err(ClusterError::NoCluster(_)) if self.if_exists => {}
             other => {
                 other?;
-                let kept = if self.keep_disks { "; `stead up` continues with its disks" } else { "" };
+                let kept = if self.keep_disks { "; its disks were kept for the next `stead up`" } else { "" };
                 let seconds = began.elapsed().as_secs_f64();
-                app.output.print(format!("cluster {cluster} is down, in {seconds:.1} s{kept}\n"))?;
+                app.output.print(format!("cluster {cluster} is down ({seconds:.1} s){kept}\n"))?;
             }
         }
         Ok(Exit::SUCCESS)
     }
 }
 
-/// Stops every cluster that is not stopped. Goes on after a failure.
+/// Stops every running cluster, continuing after failures.
 fn all(app: &App) -> Result<Exit> {
     let mut failed = None;
     for cluster in super::up::wanted(app)? {

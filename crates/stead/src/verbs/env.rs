@@ -8,14 +8,14 @@ use clap::Args;
 use stead_cluster::{Record, client_env};
 use stead_model::ClusterName;
 
-/// Print the environment with which a stock client (`incus`, `lxc`, `kubectl`) uses a cluster.
+/// Print the environment variables that point `incus`, `lxc` or `kubectl` at a cluster.
 ///
-/// Use it as: eval "$(stead env demo)"
+/// Example: eval "$(stead env demo)"
 #[derive(Debug, Args)]
 pub struct Env {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// Print the commands that unset it.
+    /// Print commands that unset the variables instead.
     #[arg(long)]
     unset: bool,
 }
@@ -38,7 +38,7 @@ impl Run for Env {
     }
 }
 
-/// For a POSIX shell: in single quotes, where only the quote itself needs care.
+/// Quotes a string for a POSIX shell.
 fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }

@@ -1,4 +1,5 @@
-//! `stead exec`, and what it shares with `stead shell`: a command on a node, with its streams, signals and exit code.
+//! `stead exec`, and the code it shares with `stead shell`: runs a command on a node and forwards its streams, signals
+//! and exit code.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -29,16 +30,16 @@ use tokio::{
     time::sleep,
 };
 
-/// 128 + SIGPIPE: nobody reads what the command prints.
+/// 128 + SIGPIPE: the reader of our stdout has exited.
 const READER_GONE: i32 = 141;
-/// The connection ended without an exit code.
+/// The connection closed without an exit code.
 const NO_EXIT_CODE: i32 = 255;
-/// Most nodes on which a command runs at the same time.
+/// Maximum number of nodes that `--all` runs on concurrently.
 const AT_ONCE: usize = 50;
 
-/// Run a command on a node; its exit code is passed through
+/// Run a command on a node and return its exit code
 ///
-/// With `--all`, each line of output begins with the node's name, and the exit code is that of the first node that failed.
+/// With `--all`, output lines are prefixed with the node name, and the first failing node sets the exit code.
 ///
 /// Examples:
 ///   stead exec demo node1 -- incus list
@@ -47,12 +48,12 @@ const AT_ONCE: usize = 50;
 #[command(verbatim_doc_comment)]
 #[command(override_usage = "stead exec [OPTIONS] <CLUSTER> <NODE|--all> [--] <COMMAND>...")]
 pub struct Exec {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// The node.
+    /// Node name.
     // With `--all`, this is the first word of the command.
     node: String,
-    /// Run the command on all nodes at once, without input.
+    /// Run the command on all nodes in parallel, without stdin.
     #[arg(long, conflicts_with = "tty")]
     all: bool,
     #[command(flatten)]
@@ -62,7 +63,7 @@ pub struct Exec {
     command: Vec<String>,
 }
 
-/// A command, and what it gets.
+/// A command and its options.
 #[derive(Debug, Args)]
 pub struct Command {
     #[command(flatten)]
@@ -72,16 +73,16 @@ pub struct Command {
     command: Vec<String>,
 }
 
-/// Settings of a command.
+/// Options for running a command.
 #[derive(Debug, Args)]
 pub struct How {
-    /// Give the command a terminal (the default when stdin and stdout are terminals).
+    /// Allocate a terminal (the default if stdin and stdout are terminals).
     #[arg(long, short, overrides_with = "no_tty")]
     tty: bool,
-    /// Give the command no terminal.
+    /// Do not allocate a terminal.
     #[arg(long, short = 'T', overrides_with = "tty")]
     no_tty: bool,
-    /// Set a variable; may be repeated.
+    /// Set an environment variable; can be repeated.
     #[arg(long = "env", short = 'e', value_name = "NAME=VALUE", value_parser = super::pair)]
     environment: Vec<(String, String)>,
     /// Working directory on the node.
@@ -89,7 +90,7 @@ pub struct How {
     cwd: Option<String>,
 }
 
-/// What a command on a node prints.
+/// Runs a command on a node and returns its stdout, ignoring its exit code.
 pub async fn printed(agent: &Client, command: &[&str]) -> Result<Vec<u8>> {
     let command = command.iter().map(|word| (*word).to_owned()).collect();
     let request = ExecRequest { command, environment: Default::default(), cwd: None, tty: None };
@@ -118,14 +119,14 @@ impl Run for Exec {
 }
 
 impl Command {
-    /// As the agent takes it.
+    /// Converts the arguments into an agent request.
     pub fn request(self, app: &App) -> ExecRequest {
         self.how.request(app, self.command)
     }
 }
 
 impl How {
-    /// The agent's request for a command with these settings.
+    /// Builds the agent request for a command with these options.
     fn request(self, app: &App, command: Vec<String>) -> ExecRequest {
         let tty = self.tty || (!self.no_tty && is_interactive(app));
         ExecRequest {
@@ -154,7 +155,7 @@ async fn on_all(app: &App, cluster: &ClusterName, request: &ExecRequest) -> Resu
     Ok(Exit((failed & 0xff) as u8))
 }
 
-/// Runs a command on one node, and prints its output line by line.
+/// Runs a command on one node and prints its output with each line prefixed.
 async fn on_one(
     app: &App,
     cluster: &ClusterName,
@@ -164,7 +165,7 @@ async fn on_one(
 ) -> Result<i32> {
     let agent = remote::connect(&app.host, cluster, node.as_str())?;
     let (mut input, mut events) = agent.exec(request).await?.split();
-    // Fails if the command has ended already.
+    // This fails harmlessly if the command has already exited.
     let _ = input.close_stdin().await;
     let mut partial = [Vec::new(), Vec::new()];
     let print = |to: &mut Stream, line: &[u8]| {
@@ -196,7 +197,7 @@ async fn on_one(
     Ok(code)
 }
 
-/// A command for a person, who has a terminal if there is one here.
+/// Builds the request for an interactive command, with a terminal if this process has one.
 pub fn request(app: &App, command: Vec<String>) -> ExecRequest {
     let terminal_type = app.context.terminal_type.clone();
     ExecRequest {
@@ -207,36 +208,36 @@ pub fn request(app: &App, command: Vec<String>) -> ExecRequest {
     }
 }
 
-/// Whether a person types and reads here.
+/// Returns whether both stdin and stdout are terminals.
 pub fn is_interactive(app: &App) -> bool {
     app.context.terminals.stdin && app.context.terminals.stdout
 }
 
-/// The terminal's size, or the usual one.
+/// Returns the terminal's size, or 80x24 if it is unknown.
 pub fn terminal_size() -> Size {
     tcgetwinsize(stdout())
         .map_or(Size { rows: 24, columns: 80 }, |w| Size { rows: w.ws_row, columns: w.ws_col })
 }
 
-/// Runs a command on a node to its end.
+/// Runs a command on a node and returns its exit code.
 pub fn to_end(app: &App, agent: &Client, request: &ExecRequest) -> Result<Exit> {
     let code = app.wait_and_leave(session(app, agent, request))?;
-    // As the kernel passes it to who waits.
+    // Keep the low 8 bits, as wait(2) does.
     Ok(Exit((code & 0xff) as u8))
 }
 
-/// The terminal without any processing of its own, until this is dropped.
+/// Puts the terminal in raw mode, and restores it on drop.
 pub struct Raw(Termios);
 
 impl Raw {
     pub fn enter() -> Result<Self> {
         let before =
-            tcgetattr(stdin()).map_err(io::Error::from).context("cannot read the terminal's settings")?;
+            tcgetattr(stdin()).map_err(io::Error::from).context("cannot read the terminal settings")?;
         let mut raw = before.clone();
         raw.make_raw();
         tcsetattr(stdin(), OptionalActions::Now, &raw)
             .map_err(io::Error::from)
-            .context("cannot set the terminal raw")?;
+            .context("cannot put the terminal in raw mode")?;
         Ok(Self(before))
     }
 }
@@ -246,12 +247,13 @@ impl Drop for Raw {
     }
 }
 
-/// After so many signals it is not waited any longer for what the node makes of them.
+/// After this many signals, exit without waiting for the remote command.
 const PATIENCE: u32 = 3;
-/// How long after a signal that is to end a command its end is waited for. Ctrl-C may mean something else to it.
+/// How long to wait for the command to exit after SIGTERM or SIGHUP. It does not apply to SIGINT, which the command may
+/// handle without exiting.
 const GRACE: Duration = Duration::from_secs(30);
 const INTERRUPT: u8 = 2;
-/// Signals that are passed on to a command without a terminal.
+/// Signals that are forwarded to a command without a terminal.
 const PASSED_ON: [(SignalKind, u8); 3] =
     [(SignalKind::interrupt(), INTERRUPT), (SignalKind::terminate(), 15), (SignalKind::hangup(), 1)];
 
@@ -270,11 +272,11 @@ async fn session(app: &App, agent: &Client, request: &ExecRequest) -> Result<i32
         };
         match event.context("lost the connection to the node")? {
             Some(Event::Stdout(bytes)) => {
-                // The command is ended by the dropped session.
+                // Dropping the session kills the remote command.
                 match write(app.output.out(), &bytes) {
                     Ok(()) => {}
                     Err(e) if e.kind() == io::ErrorKind::BrokenPipe => break READER_GONE,
-                    Err(e) => return Err(e).context("cannot write what the command prints"),
+                    Err(e) => return Err(e).context("cannot write the command's output"),
                 }
             }
             Some(Event::Stderr(bytes)) => {
@@ -300,7 +302,7 @@ enum Spoken {
     Signal(u8),
 }
 
-/// Passes on what the user types, resizes and signals.
+/// Forwards stdin, terminal resizes and signals to the remote command.
 async fn speak(mut input: ExecInput, tty: bool, impatient: mpsc::Sender<u8>) {
     let (sender, mut spoken) = mpsc::channel::<Spoken>(4);
     let typed = sender.clone();
@@ -330,10 +332,10 @@ async fn speak(mut input: ExecInput, tty: bool, impatient: mpsc::Sender<u8>) {
             let (sender, impatient, times) = (sender.clone(), impatient.clone(), Arc::clone(&times));
             tokio::spawn(async move {
                 while signals.recv().await.is_some() {
-                    // A node that takes nothing must not keep this from counting.
+                    // Do not block: the signal must be counted even if the node has stopped reading.
                     let _ = sender.try_send(Spoken::Signal(number));
                     let is_last = times.fetch_add(1, Ordering::Relaxed) + 1 >= PATIENCE;
-                    // A shell at a terminal ignores such a signal, but whoever sent it meant the terminal.
+                    // An interactive shell ignores SIGTERM and SIGHUP, but the sender wants this session to end.
                     if is_last || tty && number != INTERRUPT {
                         let _ = impatient.send(number).await;
                     } else if number != INTERRUPT {

@@ -23,13 +23,13 @@ use stead_machine::supervise;
 use stead_model::{ClusterName, Topology};
 use tokio::sync::watch;
 
-/// Interval of the page's events.
+/// How often the live page is updated.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Bytes that nodes have sent and received, by link.
+/// Bytes sent and received on each link.
 type Traffic = BTreeMap<String, (u64, u64)>;
 
-/// Show the topology of a cluster: networks, nodes and their routes
+/// Show a cluster's topology: networks, nodes and routes
 ///
 /// Examples:
 ///   stead graph lab
@@ -38,13 +38,13 @@ type Traffic = BTreeMap<String, (u64, u64)>;
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct Graph {
-    /// A cluster, or a cluster file.
+    /// Cluster name or cluster file.
     #[arg(value_name = "CLUSTER|FILE")]
     what: String,
     /// Write an SVG picture to this file.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     svg: Option<PathBuf>,
-    /// Serve a page with live traffic and faults on this port of 127.0.0.1, until Ctrl-C [default: a free port].
+    /// Serve a live page with traffic and faults on 127.0.0.1 until Ctrl-C [default: a free port].
     #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0", conflicts_with = "json")]
     serve: Option<u16>,
     /// Print JSON.
@@ -54,7 +54,7 @@ pub struct Graph {
 
 impl Run for Graph {
     fn run(self, app: &App) -> Result<Exit> {
-        // No cluster's name has a dot or a slash.
+        // Cluster names cannot contain a dot or a slash.
         let is_file = self.what == "-" || self.what.contains(['.', '/']);
         let lab = match is_file {
             true => None,
@@ -69,7 +69,7 @@ impl Run for Graph {
             }
         };
         if self.serve.is_some() && lab.is_none() {
-            return Err(Error::bad_input("a file has no traffic to show: name a cluster"));
+            return Err(Error::bad_input("--serve requires the name of a cluster, not a cluster file"));
         }
         let picture = Picture::of(&topology);
         if let Some(file) = &self.svg {
@@ -109,7 +109,7 @@ async fn serve(app: &App, lab: &Lab, name: &str, picture: &Picture<'_>, port: u1
     Ok(Exit::SUCCESS)
 }
 
-/// Sends events to the page.
+/// Periodically sends the lab's state to the page.
 async fn follow(
     app: &App,
     lab: &Lab,
@@ -131,9 +131,9 @@ async fn follow(
     }
 }
 
-/// Collects the present state. Rates are means since `last`.
+/// Collects the lab's current state. Rates are averaged since `last`.
 fn look(app: &App, lab: &Lab, name: &str, last: Option<&(Instant, Traffic)>) -> Result<(Seen, Traffic)> {
-    // The cluster may be down for a while.
+    // The cluster may be temporarily down.
     let traffic = lab::traffic(lab).unwrap_or_default();
     let rate = |wire: &String, now: u64| {
         let (at, before) = last?;

@@ -9,15 +9,15 @@ use std::path::PathBuf;
 use stead_cluster::{client_env, kubeconfig};
 use stead_model::ClusterName;
 
-/// Print a kubeconfig of a Kubernetes cluster, or add it to your own.
+/// Print a Kubernetes cluster's kubeconfig, or merge it into your own.
 ///
-/// It holds a client key: whoever has it is an administrator of the cluster.
+/// The kubeconfig contains a client key that grants administrator access to the cluster.
 #[derive(Debug, Args)]
 pub struct Kubeconfig {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// Add it to FILE instead of printing it, and make it the current context: `stead-CLUSTER`. Everything else in the
-    /// file stays [default: ~/.kube/config]
+    /// Merge into FILE instead of printing, and switch to the context `stead-CLUSTER`. Other entries are kept [default:
+    /// ~/.kube/config]
     #[arg(long, value_name = "FILE", num_args = 0..=1, require_equals = true, value_hint = ValueHint::FilePath)]
     merge: Option<Option<PathBuf>>,
 }
@@ -30,7 +30,7 @@ impl Run for Kubeconfig {
             Some(None) => {
                 let home = app.context.home.as_ref();
                 let home =
-                    home.ok_or_else(|| Error::bad_input("HOME is not set: name the file, as --merge=FILE"))?;
+                    home.ok_or_else(|| Error::bad_input("HOME is not set; specify the file with --merge=FILE"))?;
                 Some(app.context.absolute(&home.join(".kube/config")))
             }
         };
@@ -40,7 +40,7 @@ impl Run for Kubeconfig {
             Some(file) => {
                 kubeconfig::merge(&config, &file)?;
                 let context = kubeconfig::context_name(&self.cluster);
-                app.output.note(format_args!("{}: the current context is {context}", file.display()));
+                app.output.note(format_args!("{}: switched to context {context}", file.display()));
             }
         }
         Ok(Exit::SUCCESS)

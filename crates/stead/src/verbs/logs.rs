@@ -9,29 +9,29 @@ use stead_agent::Client;
 use stead_cluster::remote;
 use stead_model::ClusterName;
 
-/// Show the logs of a node or of one of its services.
+/// Show the log of a node or one of its services.
 ///
-/// Each line begins with its time and, after a plus sign, the milliseconds since the node began to boot.
+/// Each line starts with a timestamp, followed by `+` and the milliseconds since boot.
 #[derive(Debug, Args)]
 pub struct Logs {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// The node.
+    /// Node name.
     node: String,
     #[command(flatten)]
     part: Part,
 }
 
-/// What of the logs is shown.
+/// Selects which log lines to show.
 #[derive(Debug, Args)]
 pub struct Part {
-    /// The service; `node` is the node's own log.
+    /// Service name, or `node` for the node's own log.
     #[arg(default_value = "node")]
     service: String,
-    /// Keep printing what is added.
+    /// Keep printing new lines.
     #[arg(long, short)]
     follow: bool,
-    /// Start with the last N lines.
+    /// Show the last N lines.
     #[arg(long, short = 'n', value_name = "N", default_value_t = 100)]
     tail: u32,
 }
@@ -43,7 +43,7 @@ impl Run for Logs {
 }
 
 impl Part {
-    /// Prints it.
+    /// Prints the selected log lines.
     pub fn show(&self, app: &App, agent: &Client) -> Result<Exit> {
         app.wait(async {
             let tail = Some(u64::from(self.tail));
@@ -52,9 +52,9 @@ impl Part {
                 match chunks.next_chunk().await {
                     Ok(Some(bytes)) => app.output.print_raw(&bytes)?,
                     Ok(None) => break,
-                    // The node's end is the end of what is followed.
+                    // With --follow, losing the node is the normal end of the stream.
                     Err(e) if self.follow && e.is_unreachable() => {
-                        app.output.note(format!("node {} has stopped or boots again", agent.node()));
+                        app.output.note(format!("node {} has stopped or is rebooting", agent.node()));
                         break;
                     }
                     Err(e) => return Err(e.into()),

@@ -25,7 +25,7 @@ impl Run for Ls {
             let layout = app.host.layout(&name);
             let record = match Record::load(&layout) {
                 Ok(Some(record)) => record,
-                // It is being made, or its files were deleted by hand.
+                // The cluster is being created, or its files were deleted manually.
                 Ok(None) if layout.existing_nodes()?.is_empty() => continue,
                 Err(e) if NewerFormat::find(&e).is_some() => {
                     rows.push(vec![name.to_string(), "?".into(), "unknown".into(), "-".into()]);
@@ -37,7 +37,7 @@ impl Run for Ls {
                     rows.push(vec![name.to_string(), "?".into(), "damaged".into(), "-".into()]);
                     list.push(serde_json::json!({ "name": name, "damaged": true }));
                     app.output.note(format!(
-                        "warning: the record of cluster {name} is damaged or missing: repair or restore {}",
+                        "warning: the record of cluster {name} is damaged or missing; repair or restore {}",
                         layout.record().display()
                     ));
                     continue;

@@ -7,10 +7,10 @@ use crate::{
 use clap::{Args, CommandFactory, ValueHint};
 use std::{fs, path::PathBuf};
 
-/// Write the manual pages.
+/// Generate man pages.
 #[derive(Debug, Args)]
 pub struct Man {
-    /// The directory they are written to.
+    /// Output directory.
     #[arg(value_hint = ValueHint::DirPath)]
     dir: PathBuf,
 }
@@ -18,7 +18,7 @@ pub struct Man {
 impl Run for Man {
     fn run(self, app: &App) -> Result<Exit> {
         let (dir, name) = (app.context.absolute(&self.dir), self.dir.display());
-        fs::create_dir_all(&dir).named_by_user(format!("cannot make directory {name}"))?;
+        fs::create_dir_all(&dir).named_by_user(format!("cannot create directory {name}"))?;
         clap_mangen::generate_to(Cli::command(), &dir).context(format!("cannot write to {name}"))?;
         Ok(Exit::SUCCESS)
     }

@@ -1,5 +1,5 @@
-//! The verbs: a file holds the arguments of one and what it does, from what was typed to the library and back to the
-//! screen. They are listed in [`crate::cli`].
+//! The commands, one per file. Each file defines a command's arguments, calls the library that does the work, and
+//! renders the result. [`crate::cli`] lists them.
 
 pub mod capture;
 pub mod completions;
@@ -42,10 +42,10 @@ pub mod up;
 
 use crate::input::{read_spec, read_text};
 
-/// `KEY=VALUE`, for clap.
+/// Parses a `KEY=VALUE` argument.
 fn pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err("not of the form KEY=VALUE".to_owned()),
+        _ => Err("expected KEY=VALUE".to_owned()),
     }
 }

@@ -17,30 +17,29 @@ use stead_model::{
     agent::{EngineState, NodePhase, StopRequest},
 };
 
-/// Pause between two questions to a node that restarts.
 const ASK_EVERY: Duration = Duration::from_millis(100);
-/// How long the engine may take to say whether the node is still a member.
+/// How long the engine may take to report whether the node is still a member.
 const ENGINE_PATIENCE: Duration = Duration::from_secs(10);
-/// How long a node may take to keep an image that it is well with.
+/// How long a healthy node may take to mark a new image as good.
 const KEEP_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Reboot a node cleanly.
 ///
-/// With --image, a bare machine that was booted from a disk gets a new image. It is tried once: if the node does not become well with it, and
-/// reachable from here, the image that runs now boots again.
+/// With --image, performs an A/B update of a bare-metal node that boots from disk. The new image gets one trial boot.
+/// If the node does not become healthy and reachable from this host, it rolls back to the current image.
 #[derive(Debug, Args)]
 pub struct Reboot {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// The node.
+    /// Node name.
     node: String,
-    /// How long its services get to stop.
+    /// How long the node's services may take to stop.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     deadline: u32,
-    /// The image to boot, for bare machines.
+    /// Update a bare-metal node to this image.
     #[arg(long, value_name = "IMAGE")]
     image: Option<ImageName>,
-    /// Do not wait until the node is running again.
+    /// Do not wait for the node to come back.
     #[arg(long, conflicts_with = "image")]
     no_wait: bool,
 }
@@ -57,15 +56,15 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
     let node = remote::require_node(&app.host, &args.cluster, &args.node)?;
     let names = [args.node.clone()];
     if args.image.is_none() && power::needs_data_disk(&app.host, &args.cluster, &node)? {
-        // A reboot inside the machine cannot attach a disk.
-        app.output.note(format_args!("{node} keeps its engine's state in memory: moving it to a data disk"));
+        // A reboot from inside the machine cannot attach a disk, so restart the machine instead.
+        app.output.note(format_args!("{node} keeps its engine state in memory; moving it to a data disk"));
         let began = Instant::now();
         let (events, display) = progress::start(app);
         let result = power::switch(&app.host, &args.cluster, &names, Power::Restart, &events).await;
         display.end(events).await;
         result?;
         let seconds = began.elapsed().as_secs_f64();
-        app.output.print(format!("node {node} is running again, after {seconds:.1} s\n"))?;
+        app.output.print(format!("node {node} is running again ({seconds:.1} s)\n"))?;
         wait_for_engine(app, &remote::connect(&app.host, &args.cluster, &args.node)?).await;
         return Ok(Exit::SUCCESS);
     }
@@ -76,7 +75,7 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
         None => None,
     };
     let mut given_up = None;
-    // Sending an image takes as long as it takes.
+    // Start the clock now, so that the image upload does not count towards the timeout.
     let began = Instant::now();
     client.reboot(&StopRequest { deadline_s: args.deadline }).await?;
     if args.no_wait {
@@ -89,27 +88,27 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
         {
             match status.phase {
                 NodePhase::Running => break,
-                // The image before it boots next.
+                // The trial boot failed, and the node will reboot into the previous image.
                 NodePhase::Rescue if tried.is_some() && given_up.is_none() => {
                     given_up = Some(status.rescue.unwrap_or_default());
                     before = status.boot_id;
                 }
                 NodePhase::Rescue => {
                     let why = status.rescue.unwrap_or_default();
-                    return Err(Error::failed(format!("node {node} came back in rescue: {why}")));
+                    return Err(Error::failed(format!("node {node} rebooted into rescue mode: {why}")));
                 }
                 _ => {}
             }
         }
         if let Some(why) = remote::ended(&app.host, &args.cluster, &args.node)? {
             return Err(Error::failed_hint(
-                format!("node {node} has ended and does not come back: {why}"),
-                "`stead up FILE` starts it",
+                format!("node {node} exited instead of rebooting: {why}"),
+                "start it with `stead up FILE`",
             ));
         }
         if Instant::now() > deadline {
             let seconds = (deadline - began).as_secs();
-            let hint = format!("see `stead console {} {node}`", args.cluster);
+            let hint = format!("check `stead console {} {node}`", args.cluster);
             return Err(Error::failed_hint(
                 format!("node {node} did not come back within {seconds} s"),
                 hint,
@@ -121,18 +120,18 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
         kept(&client, image, &tried, given_up).await?;
     }
     let seconds = began.elapsed().as_secs_f64();
-    app.output.print(format!("node {node} is running again, after {seconds:.1} s\n"))?;
+    app.output.print(format!("node {node} is running again ({seconds:.1} s)\n"))?;
     wait_for_engine(app, &client).await;
     Ok(Exit::SUCCESS)
 }
 
-/// Waits until the node's engine has started, so that rebooting one node after another keeps the quorum.
+/// Waits until the node's engine has started, so that rebooting nodes one after another preserves quorum.
 async fn wait_for_engine(app: &App, client: &Client) {
     let (node, asked) = (client.node(), Instant::now());
     while let Ok(engine) = client.engine().await {
         if engine.state == EngineState::Waiting {
             app.output.note(format!(
-                "without a data disk, {node} has forgotten that it belongs to the {} cluster: `stead up FILE` lets it join again",
+                "{node} has no data disk and lost its {} membership; run `stead up FILE` to rejoin it",
                 engine.kind
             ));
         }
@@ -143,20 +142,20 @@ async fn wait_for_engine(app: &App, client: &Client) {
     }
 }
 
-/// Sends an image to the node; returns the digest by which it is known there.
+/// Uploads an image to the node's inactive slot and returns its digest.
 async fn send(app: &App, client: &Client, image: &ImageName) -> Result<Digest> {
     let (digest, _) = app.host.store()?.manifest(image)?;
     if slots::status(client).await?.is_trial() {
         return Err(Error::failed_hint(
-            format!("node {} is still trying the image that it runs", client.node()),
-            "wait until it is well: `stead logs` says when",
+            format!("node {} is still in the trial boot of its current image", client.node()),
+            "wait until the node is healthy; `stead logs` shows when the image is marked good",
         ));
     }
     slots::install(app, client, image).await?;
     Ok(digest)
 }
 
-/// Waits until the node keeps the image that it was sent.
+/// Waits until the node marks the new image as good. Fails if it rolled back.
 async fn kept(client: &Client, image: &ImageName, tried: &Digest, why: Option<String>) -> Result<()> {
     let began = Instant::now();
     loop {
@@ -164,9 +163,9 @@ async fn kept(client: &Client, image: &ImageName, tried: &Digest, why: Option<St
         let running = slots.contents.as_ref();
         if running.is_none_or(|contents| contents.image != *tried) {
             let old = running.map_or("the old image", |contents| contents.name.as_str());
-            let why = why.unwrap_or_else(|| "it did not become well".to_owned());
+            let why = why.unwrap_or_else(|| "the node did not become healthy".to_owned());
             return Err(Error::failed(format!(
-                "image {image} was given up, and node {} runs {old} again: {why}",
+                "image {image} failed its trial boot, and node {} rolled back to {old}: {why}",
                 client.node()
             )));
         }
@@ -175,7 +174,7 @@ async fn kept(client: &Client, image: &ImageName, tried: &Digest, why: Option<St
         }
         if began.elapsed() > KEEP_PATIENCE {
             return Err(Error::failed(format!(
-                "node {} runs image {image}, and does not keep it",
+                "node {} booted image {image} but did not mark it good in time",
                 client.node()
             )));
         }

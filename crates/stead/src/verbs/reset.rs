@@ -8,9 +8,9 @@ use crate::{
 use clap::Args;
 use stead_cluster::power::Power;
 
-/// Kill nodes and start them again, as their reset button would: also those that hang.
+/// Hard-reset nodes: kill them and start them again, even if they are hung.
 ///
-/// Disks are kept. A node without a disk loses its instances, which are named first; `stead up FILE` lets it join again.
+/// Disks are kept. A node without a disk loses its instances, which are listed first; run `stead up FILE` to rejoin it.
 #[derive(Debug, Args)]
 pub struct Reset {
     #[command(flatten)]

@@ -10,16 +10,17 @@ use std::path::PathBuf;
 use stead_cluster::parcel;
 use stead_model::ClusterName;
 
-/// Pack a stopped cluster with its disks and images into one file. `stead up --from` starts it, here or on another host.
+/// Save a stopped cluster, with its disks and images, to one file.
 ///
-/// The file contains the cluster's private keys: keep it as safe as the cluster.
+/// Start it on this or another host with `stead up --from`. The file contains the cluster's private keys, so keep it
+/// secret.
 ///
 /// Example: stead down lab --keep-disks && stead save lab lab.stead
 #[derive(Debug, Args)]
 pub struct Save {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// The file. It must not exist.
+    /// The file to create. It must not exist.
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
 }
@@ -29,7 +30,7 @@ impl Run for Save {
         let file = app.context.absolute(&self.file);
         let bytes = app.wait(async { Ok(parcel::pack(&app.host, &self.cluster, &file).await?) })?;
         app.output.print(format!(
-            "cluster {} is in {}, {}\n",
+            "saved cluster {} to {} ({})\n",
             self.cluster,
             self.file.display(),
             size(bytes)

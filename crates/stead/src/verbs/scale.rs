@@ -9,15 +9,15 @@ use crate::{
 use clap::Args;
 use stead_model::{ClusterName, NodeName, cluster::MAX_NODES};
 
-/// Change the number of nodes: new ones join, surplus ones are evacuated, removed and deleted.
+/// Add or remove nodes. Removed nodes are evacuated first, then deleted.
 #[derive(Debug, Args)]
 pub struct Scale {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
     /// The new number of nodes.
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_NODES)))]
     count: u32,
-    /// Change the number of nodes of this role [default: the file's first role].
+    /// Scale the nodes with this role [default: the first role in the cluster file].
     #[arg(long)]
     role: Option<NodeName>,
     /// Print JSON.
@@ -34,14 +34,14 @@ impl Run for Scale {
                 result = stead_cluster::up::scale(&app.host, &self.cluster, role, self.count, &events) => result.map_err(Error::from),
                 interrupted = progress::interrupted() => {
                     interrupted?;
-                    Err(Error::interrupted("interrupted: the same command again continues"))
+                    Err(Error::interrupted("interrupted; rerun the command to resume"))
                 }
             };
             display.end(events).await;
             let report = result?;
             let exit = up::finish(app, &self.cluster, &report, self.json).await?;
             if !self.json && !report.plan.is_empty() {
-                app.output.note("the cluster's file is as it was: the next `stead up` with it goes by the nodes that it has");
+                app.output.note("the cluster file was not changed, so the next `stead up` returns to the number of nodes in the file");
             }
             Ok(exit)
         })

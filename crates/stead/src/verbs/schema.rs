@@ -10,22 +10,22 @@ use stead_model::{ClusterSpec, MachineFile, Manifest, NodeSpec, PodFile, Recipe}
 /// Print the JSON Schema of a file format.
 #[derive(Debug, Args)]
 pub struct Schema {
-    /// The format.
+    /// The file format.
     #[arg(value_enum, ignore_case = true)]
     of: Format,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Format {
-    /// The recipe of an image.
+    /// An image recipe.
     Recipe,
-    /// The cluster file.
+    /// A cluster file.
     Cluster,
-    /// The machine file, for `stead machine run`.
+    /// A machine file, for `stead machine run`.
     Machine,
-    /// The pod file, for `stead pod run`.
+    /// A pod file, for `stead pod run`.
     Pod,
-    /// The spec a node boots with.
+    /// The spec that a node boots with.
     Node,
     /// The manifest of a built image.
     Manifest,

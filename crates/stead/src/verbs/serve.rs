@@ -25,14 +25,14 @@ use stead_model::{
 };
 use tokio::sync::mpsc;
 
-/// Boot bare machines over the network, until Ctrl-C
+/// Network-boot bare-metal machines, until Ctrl-C
 ///
-/// Give it a cluster file whose nodes have a `mac`, or a folder with a node spec for each machine,
-/// named `52-54-00-12-34-56.json`. Have the machines' firmware or iPXE load
-/// http://THIS-HOST:8080/boot.ipxe; with --tftp and --proxy-dhcp they find it by themselves.
+/// Pass a cluster file whose nodes have a `mac`, or a directory with one node spec per machine,
+/// named like `52-54-00-12-34-56.json`. Point the machines' firmware or iPXE at
+/// http://THIS-HOST:8080/boot.ipxe, or use --tftp and --proxy-dhcp so that they find it automatically.
 ///
-/// Each machine gets its spec once, by TLS, and keeps it on its disk. docs/metal.md says what others
-/// on that network can see and do.
+/// Each machine receives its spec once, over TLS, and stores it on its disk. See docs/metal.md for
+/// what other hosts on the network can see and do.
 ///
 /// Examples:
 ///   stead serve rack.yaml
@@ -41,34 +41,34 @@ use tokio::sync::mpsc;
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct Serve {
-    /// A cluster file, or a folder of node specs.
+    /// A cluster file, or a directory of node specs.
     #[arg(value_name = "FILE|DIR", value_hint = ValueHint::AnyPath)]
     what: PathBuf,
-    /// The image, for a folder.
+    /// The image to boot. Required for a directory of node specs.
     #[arg(long)]
     image: Option<ImageName>,
-    /// Address and port for machines.
+    /// Address and port to listen on.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "0.0.0.0:8080")]
     listen: SocketAddr,
-    /// Give out iPXE by TFTP, for firmware that loads nothing else.
+    /// Serve iPXE over TFTP, for firmware without HTTP boot.
     #[arg(long)]
     tftp: bool,
-    /// Tell firmware on this interface what to boot, beside the DHCP server that gives it an address.
+    /// Run proxyDHCP on this interface, alongside the network's DHCP server.
     #[arg(long, value_name = "INTERFACE", requires = "tftp")]
     proxy_dhcp: Option<String>,
-    /// Do not answer machines that are not named.
+    /// Ignore unknown machines.
     #[arg(long)]
     strict: bool,
-    /// Give this machine its spec once more, and let it format a blank disk if its data disk is gone; may be repeated.
+    /// Deliver this machine's spec once more, and let it format a blank disk if its data disk is gone; can be repeated.
     #[arg(long, value_name = "MAC")]
     again: Vec<MacAddress>,
-    /// Give specs as often as they are asked for: for machines without disks, where everybody on the network may have their keys.
+    /// Deliver specs on every boot, for diskless machines. Any host on the network can then obtain their keys.
     #[arg(long)]
     every_time: bool,
-    /// Arguments for the kernel, such as its console.
+    /// Kernel command line arguments, such as the console.
     #[arg(long, value_name = "WORDS", default_value = CONSOLES, allow_hyphen_values = true)]
     cmdline: String,
-    /// Print what happens as JSON, a line each.
+    /// Print events as JSON, one per line.
     #[arg(long)]
     json: bool,
 }
@@ -79,7 +79,7 @@ impl Run for Serve {
     }
 }
 
-/// What is served.
+/// The machines and image to serve.
 struct Site {
     machines: Vec<Machine>,
     image: ImageName,
@@ -93,24 +93,24 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
     cmdline::check(&args.cmdline)?;
     let source = source(app, &args)?;
     let state = app.host.own.join("metal");
-    stead_files::private_dir(&state).context("cannot make the state directory")?;
+    stead_files::private_dir(&state).context("cannot create the state directory")?;
     let name = match &source {
         Source::File(spec) => spec.name.to_string(),
         Source::Folder(_) => {
             let folder =
-                app.context.absolute(&args.what).canonicalize().context("cannot resolve the folder")?;
+                app.context.absolute(&args.what).canonicalize().context("cannot resolve the directory")?;
             format!("folder.{}", stead_image::digest::of_bytes(folder.as_os_str().as_encoded_bytes()).short())
         }
     };
-    // A second server would give each spec a second time.
+    // Take a lock, because a second server would deliver each spec a second time.
     let alone = stead_files::Lock::take(&state.join(format!("{name}.lock")), std::time::Duration::ZERO);
     let _alone = alone
         .context("cannot lock the state directory")?
-        .ok_or_else(|| Error::failed("another `stead serve` has these machines"))?;
+        .ok_or_else(|| Error::failed("another `stead serve` is already serving these machines"))?;
     let site = site(app, &args, source, &events).await?;
     let mut again = args.again;
     if site.cluster.as_ref().is_some_and(BareCluster::is_new) {
-        // Records of an earlier cluster with this name do not apply.
+        // Ignore delivery records from an earlier cluster with the same name.
         again.extend(site.machines.iter().map(|machine| machine.mac));
     }
     let given = state.join(format!("{name}.given.json"));
@@ -126,7 +126,7 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
         proxy_dhcp: args.proxy_dhcp,
     };
     let server = Server::bind(settings, &image, Arc::clone(&book), tell(app, args.json)).await?;
-    // Nothing was stored so far, so a failed start leaves a running rack's files as they were.
+    // Store state only now, so that a failed start leaves a running rack's files unchanged.
     book.lock().unwrap_or_else(PoisonError::into_inner).commit()?;
     if let Some(cluster) = &site.cluster {
         cluster.save()?;
@@ -134,14 +134,14 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
     }
     let size = image.files.iter().filter_map(|(_, path)| path.metadata().ok()).map(|about| about.len()).sum();
     app.output.note(format_args!(
-        "stead: {count} machine{} may boot {} ({}) from http://{}:{}/boot.ipxe",
+        "stead: serving {count} machine{} with image {} ({}) at http://{}:{}/boot.ipxe",
         if count == 1 { "" } else { "s" },
         image.contents.name,
         output::size(size),
         args.listen.ip(),
         server.port()
     ));
-    // Its files stay open, so that the store may be tidied up meanwhile.
+    // The server keeps the image's files open, so the store may be pruned from here on.
     drop(image);
     let joining = async {
         let Some(cluster) = site.cluster else { return std::future::pending().await };
@@ -163,9 +163,9 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
     Ok(Exit::SUCCESS)
 }
 
-/// What the command's argument names.
+/// The command's positional argument, resolved.
 enum Source {
-    /// A directory of node specs, with the image for them.
+    /// A directory of node specs, and the image that they boot.
     Folder(ImageName),
     File(Box<ClusterSpec>),
 }
@@ -173,16 +173,17 @@ enum Source {
 fn source(app: &App, args: &Serve) -> Result<Source> {
     if app.context.absolute(&args.what).is_dir() {
         return args.image.clone().map(Source::Folder).ok_or_else(|| {
-            Error::bad_input_hint("a folder of node specs does not name an image", "name one with --image")
+            Error::bad_input_hint("a directory of node specs requires an image", "specify one with --image")
         });
     }
     if args.image.is_some() {
-        return Err(Error::bad_input("--image is for folders: a cluster file names its image"));
+        return Err(Error::bad_input("--image only applies to a directory of node specs; a cluster file specifies its own image"));
     }
     let (name, text) = super::read_text(app, &args.what)?;
     let spec = crate::input::cluster_file(app, &name, &text)?;
     for unsupported in check::cluster(&name, &text, &spec)? {
-        // Earlier releases accepted these keys, and the machines of an existing rack need their server to boot.
+        // Only warn for an existing rack: earlier releases accepted these keys, and its machines need this server to
+        // boot.
         if !bare::is_one(&app.host, &spec.name)? {
             return Err(unsupported.into());
         }
@@ -222,7 +223,7 @@ async fn site(app: &App, args: &Serve, source: Source, events: &Events) -> Resul
     })
 }
 
-/// Prints what machines do.
+/// Returns an event sink that prints boot events.
 fn tell(app: &App, json: bool) -> Tell {
     let output = app.output.clone();
     Arc::new(move |event: Event| {
@@ -233,7 +234,7 @@ fn tell(app: &App, json: bool) -> Tell {
     })
 }
 
-/// Prints what becomes of the cluster. Never ends.
+/// Prints cluster events. Never returns.
 async fn show(app: &App, mut told: mpsc::UnboundedReceiver<ClusterEvent>, json: bool) {
     while let Some(event) = told.recv().await {
         match event {

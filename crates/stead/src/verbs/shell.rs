@@ -9,16 +9,16 @@ use clap::Args;
 use stead_cluster::{Record, remote};
 use stead_model::ClusterName;
 
-/// Every Debian has bash; an image without it has sh.
+/// Starts bash if the image has it, and sh otherwise.
 pub const LOGIN_SHELL: [&str; 3] =
     ["/bin/sh", "-c", "command -v bash >/dev/null && exec bash -l; exec sh -l"];
 
 /// Open a shell on a node.
 #[derive(Debug, Args)]
 pub struct Shell {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// The node [default: the first]
+    /// Node name [default: the first node]
     node: Option<String>,
 }
 

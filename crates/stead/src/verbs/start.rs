@@ -8,9 +8,9 @@ use crate::{
 use clap::Args;
 use stead_cluster::power::Power;
 
-/// Start stopped nodes of a cluster, as they were.
+/// Start stopped nodes with their previous configuration.
 ///
-/// A node without a disk has lost its engine's state; `stead up FILE` lets it join again.
+/// A node without a disk has lost its engine state; run `stead up FILE` to rejoin it.
 #[derive(Debug, Args)]
 pub struct Start {
     #[command(flatten)]

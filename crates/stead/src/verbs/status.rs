@@ -16,15 +16,15 @@ use stead_model::{
     agent::{EngineState, NodeStatus, ServiceState},
 };
 
-/// Show a cluster: nodes, engine, instances.
+/// Show a cluster's nodes, engine and instances.
 #[derive(Debug, Args)]
 pub struct Status {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// Also show the boot timeline and the services of every node.
+    /// Also show each node's boot timeline and services.
     #[arg(long, short)]
     verbose: bool,
 }
@@ -41,7 +41,7 @@ impl Run for Status {
     }
 }
 
-/// The tables of nodes and instances.
+/// Renders the tables of nodes and instances.
 pub fn render(status: &ClusterStatus, verbose: bool) -> String {
     let mut out = match status.nodes.first().is_some_and(|n| n.engine.part.is_some()) {
         true => kubernetes(status, verbose),
@@ -59,7 +59,7 @@ pub fn render(status: &ClusterStatus, verbose: bool) -> String {
             .map(|p| vec![p.listen.to_string(), format!("{}:{}", p.node, p.port)])
             .collect();
         out.push('\n');
-        out.push_str(&output::table(&["PUBLISHED", "LEADS TO"], &rows));
+        out.push_str(&output::table(&["PUBLISHED", "TARGET"], &rows));
     }
     for w in &status.warnings {
         let _ = writeln!(out, "warning: {w}");
@@ -92,7 +92,7 @@ fn members(status: &ClusterStatus) -> String {
     out
 }
 
-/// Nodes as kubectl sees them, components by how many nodes have them ready, and the pods that do not run.
+/// Renders a Kubernetes cluster: its nodes, the readiness of each component, and the pods that are not running.
 fn kubernetes(status: &ClusterStatus, verbose: bool) -> String {
     let mut components: Vec<(&str, usize, usize, Vec<String>)> = Vec::new();
     let mut nodes = Vec::new();
@@ -138,7 +138,7 @@ fn kubernetes(status: &ClusterStatus, verbose: bool) -> String {
             }
         }
     }
-    let header = ["NODE", "PHASE", "BACKEND", "PART", "STATE", "VERSION", "ADDRESSES"];
+    let header = ["NODE", "PHASE", "BACKEND", "ROLE", "STATE", "VERSION", "ADDRESSES"];
     let mut out = output::table(&header, &nodes);
     let rows: Vec<Vec<String>> = components
         .into_iter()
@@ -160,14 +160,14 @@ fn kubernetes(status: &ClusterStatus, verbose: bool) -> String {
         out.push('\n');
         out.push_str(&output::table(&["POD", "NODE", "STATE", "ADDRESSES"], &rows));
     }
-    // A cluster has pods of its own: without any, the API did not answer.
+    // Every cluster has system pods, so an empty list means that the API did not respond.
     if !status.instances.is_empty() {
-        let _ = writeln!(out, "\n{} of {} pods run", well.len(), status.instances.len());
+        let _ = writeln!(out, "\n{} of {} pods running", well.len(), status.instances.len());
     }
     out
 }
 
-/// The boot timeline and the services of a node.
+/// Renders a node's boot timeline and services.
 fn details(out: &mut String, name: &NodeName, agent: &NodeStatus) {
     let _ = writeln!(
         out,

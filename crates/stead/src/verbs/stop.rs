@@ -1,4 +1,4 @@
-//! `stead stop`, and what it shares with `start` and `reset`.
+//! `stead stop`, and the code it shares with `start` and `reset`.
 
 use crate::{
     cli::{App, Exit, Run},
@@ -13,24 +13,24 @@ use stead_cluster::{
 };
 use stead_model::ClusterName;
 
-/// Stop single nodes of a cluster; `start` or `up` brings them back.
+/// Stop individual nodes. `start` or `up` starts them again.
 ///
-/// Nothing is evacuated, and no quorum is kept: for the others the node is simply gone. It keeps its disks.
+/// The nodes are not evacuated and quorum is not checked, so the other members see them as failed. Disks are kept.
 #[derive(Debug, Args)]
 pub struct Stop {
     #[command(flatten)]
     nodes: Nodes,
-    /// At once, as when its power fails.
+    /// Kill the nodes immediately, as in a power failure.
     #[arg(long)]
     kill: bool,
 }
 
-/// Which nodes.
+/// A selection of nodes.
 #[derive(Debug, Args)]
 pub struct Nodes {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// Its nodes.
+    /// Node names.
     #[arg(required = true, value_name = "NODE")]
     names: Vec<String>,
 }
@@ -41,7 +41,7 @@ impl Run for Stop {
     }
 }
 
-/// Names what these nodes lose when they stop; all nodes if `names` is empty.
+/// Warns about the data that these nodes lose when they stop. An empty `names` selects all nodes.
 pub async fn warn_of_losses(app: &App, cluster: &ClusterName, names: &[String], clean: bool) {
     for warning in losses::of_stop(&app.host, cluster, names, clean).await {
         app.output.note(format_args!("warning: {warning}"));
@@ -63,7 +63,7 @@ impl Nodes {
         })?;
         let state = if matches!(power, Power::Off(_)) { "stopped" } else { "running" };
         let seconds = began.elapsed().as_secs_f64();
-        app.output.print(format!("{}: {state}, after {seconds:.1} s\n", self.names.join(", ")))?;
+        app.output.print(format!("{}: {state} ({seconds:.1} s)\n", self.names.join(", ")))?;
         Ok(Exit::SUCCESS)
     }
 }

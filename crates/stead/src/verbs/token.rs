@@ -8,13 +8,13 @@ use clap::Args;
 use stead_cluster::token;
 use stead_model::ClusterName;
 
-/// Print the command by which another machine joins a Kubernetes cluster as a worker.
+/// Print a `kubeadm join` command that adds another machine to a Kubernetes cluster as a worker.
 ///
-/// The machine reaches the cluster's first network and has a container runtime, kubelet and kubeadm. The token is valid for a
-/// day.
+/// The machine must be able to reach the cluster's first network, and needs a container runtime, kubelet and kubeadm.
+/// The token is valid for one day.
 #[derive(Debug, Args)]
 pub struct Token {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
 }
 

@@ -1,4 +1,4 @@
-//! `stead up`, and what it shares with `stead scale`: the report.
+//! `stead up`, and the report that it shares with `stead scale`.
 
 use super::status;
 use crate::{
@@ -26,27 +26,26 @@ use stead_machine::{
 };
 use stead_model::{ClusterName, FailureKind, SpecError, Topology, cluster::BackendChoice};
 
-/// How often an interrupted first `up` takes down what was still starting.
+/// How often the rollback of an interrupted first `up` is retried, to catch machines that were still starting.
 const LATE_STARTS: u32 = 5;
-/// Pause before it does so again.
 const LATE_START_PAUSE: Duration = Duration::from_millis(300);
 
-/// Bring a cluster to the state that its file describes. Run it again at any time.
+/// Create or update a cluster from a cluster file. Safe to rerun.
 #[derive(Debug, Args)]
 pub struct Up {
-    /// The cluster file; `-` is standard input.
+    /// The cluster file, or `-` for stdin.
     #[arg(value_hint = ValueHint::FilePath, required_unless_present_any = ["from", "all"])]
     file: Option<PathBuf>,
-    /// Start the cluster that `stead save` packed into this file. Trust it as you would a program.
+    /// Start a cluster from a file written by `stead save`. Only use files that you trust.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["file", "all", "dry_run"])]
     from: Option<PathBuf>,
-    /// Start all clusters that ran when this host went down.
+    /// Start all clusters that were running when this host shut down.
     #[arg(long, conflicts_with_all = ["file", "dry_run", "json"])]
     all: bool,
-    /// Only print a systemd unit that does this at each boot.
+    /// Print a systemd unit that runs `up --all` at boot, and exit.
     #[arg(long, requires = "all", conflicts_with_all = ["file", "from"])]
     unit: bool,
-    /// Only print the plan.
+    /// Print the plan without applying it.
     #[arg(long)]
     dry_run: bool,
     /// Print JSON.
@@ -59,7 +58,7 @@ pub struct Up {
 struct DryRun {
     #[serde(flatten)]
     plan: Plan,
-    /// Absent for clusters without routers, routes, bonds and VLANs.
+    /// Omitted for clusters without routers, routes, bonds or VLANs.
     #[serde(skip_serializing_if = "Option::is_none")]
     topology: Option<Topology>,
 }
@@ -80,12 +79,12 @@ impl Run for Up {
         let Some(file) = &self.file else { return all(app) };
         let (name, text) = super::read_text(app, file)?;
         let spec = crate::input::cluster_file(app, &name, &text)?;
-        // What the file names is relative to it; read from stdin, to where we are.
+        // Paths in the file are relative to its directory, or to the working directory for stdin.
         let file = app.context.absolute(file);
         let base_dir = file.parent().unwrap_or(Path::new("/")).to_owned();
         if let Some((key, path)) = spec.files().into_iter().find(|(_, path)| !base_dir.join(path).exists()) {
             let missing = base_dir.join(path);
-            let why = format!("there is no {}", missing.display());
+            let why = format!("{} does not exist", missing.display());
             return Err(SpecError::about(&name, &text, &key, why).into());
         }
         let request = UpRequest { spec, base_dir };
@@ -96,22 +95,22 @@ impl Run for Up {
     }
 }
 
-/// All clusters except those that were stopped on purpose.
+/// Returns all clusters except those that were stopped deliberately.
 pub fn wanted(app: &App) -> Result<Vec<ClusterName>> {
     let mut wanted = app.host.clusters()?;
-    // `up` reports damaged ones.
+    // Keep damaged clusters, so that `up` reports them.
     wanted.retain(|name| {
         !matches!(Record::load(&app.host.layout(name)), Ok(None | Some(Record { stopped: true, .. })))
     });
     Ok(wanted)
 }
 
-/// Starts every cluster that was not stopped on purpose. Goes on after a failure.
+/// Starts every cluster that was not stopped deliberately, continuing after failures.
 fn all(app: &App) -> Result<Exit> {
     let mut failed = None;
     let clusters = wanted(app)?;
     if clusters.is_empty() {
-        app.output.note("no cluster waits to be started");
+        app.output.note("no clusters to start");
     }
     for cluster in clusters {
         let done = Record::require(&app.host.layout(&cluster)).map_err(Error::from).and_then(|record| {
@@ -157,14 +156,14 @@ async fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
     match result {
         Some(result) => finish(app, &cluster, &result?, json).await,
         None if is_new => {
-            app.output.note("\ninterrupted: taking down what was started");
+            app.output.note("\ninterrupted; removing the partially created cluster");
             let (events, display) = progress::start(app);
             let mut result = down::down(host, &cluster, DownMode::Delete, &events).await;
             for _ in 0..LATE_STARTS {
                 if matches!(result, Ok(()) | Err(ClusterError::NoCluster(_))) {
                     break;
                 }
-                // A machine that was amid its start when `up` ended has come up since.
+                // A machine that was starting when `up` was interrupted may have come up since.
                 tokio::time::sleep(LATE_START_PAUSE).await;
                 result = down::down(host, &cluster, DownMode::Delete, &events).await;
             }
@@ -175,16 +174,17 @@ async fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
             }
         }
         None => Err(Error::interrupted(format!(
-            "interrupted: cluster {cluster} existed before and stays as it is now; `stead up` continues"
+            "interrupted; cluster {cluster} already existed and was left as it is; run `stead up` to resume"
         ))),
     }
 }
 
-/// Says how many instances the host's kernel leaves room for, before there are any, where they run on it.
+/// Warns if the host kernel's limits allow only a few containers. Applies to new clusters whose instances share that
+/// kernel.
 fn warn_of_few_containers(app: &App, status: &ClusterStatus) {
     let check = doctor::containers(host::containers());
     let holds_containers = |node: &NodeLine| {
-        // Pods of Kubernetes have no init of their own, which is what needs the most.
+        // Kubernetes pods are exempt: they run no init system, which is what uses up these limits.
         matches!(node.backend, BackendChoice::Fixed(backend) if !backend.has_kernel())
             && node.engine.kind.facts().is_some_and(|engine| !engine.control_planes)
     };
@@ -193,7 +193,7 @@ fn warn_of_few_containers(app: &App, status: &ClusterStatus) {
     }
 }
 
-/// Prints what `up` came to.
+/// Prints the result of `up`.
 pub async fn finish(app: &App, cluster: &ClusterName, report: &UpReport, json: bool) -> Result<Exit> {
     if json {
         app.output.json(report)?;
@@ -206,7 +206,7 @@ pub async fn finish(app: &App, cluster: &ClusterName, report: &UpReport, json: b
     }
     let status = stead_cluster::status::status_through(&app.host, cluster, report.agents.clone()).await?;
     app.output.print(status::render(&status, false))?;
-    app.output.print(format!("\ncluster {cluster} is up, in {seconds:.1} s\n"))?;
+    app.output.print(format!("\ncluster {cluster} is up ({seconds:.1} s)\n"))?;
     warn_of_few_containers(app, &status);
     Ok(Exit::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! Clusters without an engine, in namespaces: the whole command line against real nodes.
+//! End-to-end tests of the command line against real namespace nodes without an engine.
 
 use crate::common::{World, eventually};
 use std::{fs, io::Write, process::Stdio};
@@ -14,17 +14,17 @@ fn up_is_idempotent_and_down_leaves_nothing() {
     let plan = w.ok(&["up", &file, "--dry-run"]);
     let lines = [
         "cluster t-idem:",
-        "  1  make the network",
-        "  2  node1: start                        after 1",
-        "  3  node1: wait until its services run  after 2",
-        "  4  node2: start                        after 1",
-        "  5  node2: wait until its services run  after 4",
+        "  1  create the network",
+        "  2  node1: start                                after 1",
+        "  3  node1: wait until its services are running  after 2",
+        "  4  node2: start                                after 1",
+        "  5  node2: wait until its services are running  after 4",
         "",
     ];
     assert_eq!(plan, lines.join("\n"));
     let plan: serde_json::Value = serde_json::from_str(&w.ok(&["up", &file, "--dry-run", "--json"])).unwrap();
     assert_eq!(plan["steps"][1], serde_json::json!({"id": 2, "do": "start", "node": "node1", "after": [1]}));
-    assert!(w.leftovers("t-idem").is_empty(), "a dry run made something");
+    assert!(w.leftovers("t-idem").is_empty(), "the dry run created resources");
     w.ok(&["up", &file]);
     let status = w.status("t-idem");
     assert_eq!(status["cluster"], "t-idem");
@@ -55,7 +55,7 @@ fn a_name_is_refused_that_another_state_directory_uses() {
         let mend = format!("stead --state-dir {} down t-name", one.state.display());
         assert!(said.stderr.contains(&mend), "{}", said.stderr);
     }
-    assert!(!two.state.join("clusters/t-name").exists(), "a refused `up` made something");
+    assert!(!two.state.join("clusters/t-name").exists(), "the rejected `up` created a cluster directory");
     assert_eq!(one.status("t-name")["nodes"][0]["phase"], "running");
     one.down("t-name");
     two.ok(&["up", &file]);
@@ -67,7 +67,7 @@ fn nodes_are_reached() {
     let Some(w) = World::new("nodes_are_reached", &["base"]) else { return };
     let file = w.file("t-reach", &yaml("t-reach", 2, ""));
     w.ok(&["up", &file]);
-    // exec: output, exit codes, standard input, environment.
+    // exec: output, exit codes, stdin and environment.
     assert_eq!(w.exec("t-reach", "node2", &["cat", "/etc/hostname"]).trim(), "node2");
     assert_eq!(w.stead(&["exec", "-T", "t-reach", "node1", "--", "sh", "-c", "exit 7"]).code, 7);
     assert_eq!(w.stead(&["exec", "-T", "t-reach", "node1", "--", "no-such-program"]).code, 127);
@@ -97,7 +97,7 @@ fn nodes_are_reached() {
         String::from_utf8(out.stdout).unwrap().split_whitespace().collect::<Vec<_>>(),
         ["y", "z3000000"]
     );
-    // cp both ways, files and trees.
+    // cp in both directions, for files and directories.
     let tree = w.state.join("tree");
     fs::create_dir_all(tree.join("sub")).unwrap();
     fs::write(tree.join("sub/file"), "content").unwrap();
@@ -108,7 +108,7 @@ fn nodes_are_reached() {
     assert_eq!(fs::read_to_string(back.join("sub/file")).unwrap(), "content");
     assert_eq!(w.stead(&["cp", "t-reach/node1:/nowhere", back.to_str().unwrap()]).code, 2);
     copies_as_cp_does(&w);
-    // Nodes resolve each other by name, over both families, and reach each other's agents.
+    // Nodes resolve each other by name over IPv4 and IPv6.
     for family in ["ahostsv4", "ahostsv6"] {
         let text = w.exec("t-reach", "node1", &["getent", family, "node2"]);
         assert!(text.contains(if family == "ahostsv4" { "10.88.0.3" } else { "fd88::3" }), "{text}");
@@ -117,7 +117,7 @@ fn nodes_are_reached() {
     w.down("t-reach");
 }
 
-/// The same arguments mean the same in both directions, and what cp(1) means by them.
+/// Checks that `stead cp` interprets its arguments like cp(1), in both directions.
 fn copies_as_cp_does(w: &World) {
     let here = w.state.join("cp");
     let local = |name: &str| here.join(name).to_str().unwrap().to_owned();
@@ -132,7 +132,8 @@ fn copies_as_cp_does(w: &World) {
     std::os::unix::fs::symlink("one", here.join("link.txt")).unwrap();
     std::os::unix::fs::symlink("tree", here.join("linked")).unwrap();
     on_node("mkdir -p /tmp/cp/dir; ln -s dir /tmp/cp/linked");
-    // Into an existing directory, with or without a slash, through a link to one; under a new name; several.
+    // Copy into an existing directory (with or without a slash, or through a symlink), to a new name, and from several
+    // sources.
     w.ok(&["cp", &local("one"), &there("/tmp/cp/dir")]);
     w.ok(&["cp", &local("one"), &local("two"), &local("link.txt"), &there("/tmp/cp/linked")]);
     w.ok(&["cp", &local("two"), &there("/tmp/cp/dir/new")]);
@@ -144,7 +145,7 @@ fn copies_as_cp_does(w: &World) {
                 ./dir/linked/sub/file ./dir/new ./dir/one ./dir/sub ./dir/sub/file ./dir/two ./linked one 12f";
     let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>().join(" ");
     assert_eq!(words(&on_node(list)), words(want));
-    // The other way.
+    // Copy from the node to the host.
     w.ok(&["cp", &there("/tmp/cp/dir/one"), &local("dir")]);
     w.ok(&["cp", &there("/tmp/cp/dir/link.txt"), &there("/tmp/cp/dir/two"), &local("dir/")]);
     w.ok(&["cp", &there("/tmp/cp/copy/."), &local("dir")]);
@@ -160,7 +161,7 @@ fn copies_as_cp_does(w: &World) {
     assert_eq!(fs::read(here.join("dir/version")).unwrap(), fs::read("/proc/version").unwrap());
     let knob = "/sys/kernel/mm/transparent_hugepage/enabled";
     assert_eq!(fs::read(here.join("dir/enabled")).unwrap(), fs::read(knob).unwrap());
-    // What cp refuses.
+    // Arguments that cp(1) rejects.
     for (from, to) in [
         (local("one"), there("/tmp/cp/none/new")),
         (local("one"), there("/tmp/cp/none/")),
@@ -173,7 +174,7 @@ fn copies_as_cp_does(w: &World) {
     }
     let several = w.stead(&["cp", &local("one"), &local("two"), &there("/tmp/cp/none")]);
     assert!(several.code == 2 && several.stderr.contains("is not a directory"), "{}", several.stderr);
-    // A socket is named, and what comes after it arrives.
+    // A skipped device node is reported, and the remaining files are still copied.
     on_node(
         "mkdir /tmp/cp/special; mkfifo /tmp/cp/special/fifo; mknod /tmp/cp/special/device c 1 3; echo x >/tmp/cp/special/z",
     );
@@ -183,7 +184,7 @@ fn copies_as_cp_does(w: &World) {
     assert!(fs::symlink_metadata(here.join("dir/special/fifo")).is_ok());
 }
 
-/// Leaves a frozen process in a node, as a frozen container is: under version 1 of cgroups even SIGKILL does not end it.
+/// Leaves a frozen process on a node, like a frozen container. Under cgroup v1, even SIGKILL does not terminate it.
 fn freeze(w: &World, cluster: &str, node: &str) {
     let script = "cd /sys/fs/cgroup/freezer 2>/dev/null || exit 0; mkdir ice; sleep 1000 >/dev/null 2>&1 </dev/null & \
                   echo $! >ice/cgroup.procs && echo FROZEN >ice/freezer.state";
@@ -193,7 +194,7 @@ fn freeze(w: &World, cluster: &str, node: &str) {
 #[test]
 fn a_node_reboots_and_comes_back() {
     let Some(w) = World::new("a_node_reboots_and_comes_back", &["base"]) else { return };
-    // What could not be set is seen by everybody, not only in the details.
+    // Sysctl warnings appear in the normal output, without --verbose.
     let swappiness = fs::read_to_string("/proc/sys/vm/swappiness").unwrap().trim().to_owned();
     let file =
         w.file("t-reboot", &yaml("t-reboot", 1, "sysctl: {net.ipv4.no_such: 1, vm.swappiness: 199}\n"));
@@ -235,9 +236,9 @@ fn scaling_and_overlays_converge() {
     };
     let before = boots(&w);
     w.ok(&["scale", "t-scale", "2"]);
-    // Neither scaling restarted a node that stays.
+    // Neither scale command restarted a remaining node.
     assert_eq!(boots(&w), before[..2]);
-    // A changed overlay restarts the nodes that have it, and is applied afterwards.
+    // Changing an overlay restarts the nodes that use it.
     freeze(&w, "t-scale", "node2");
     fs::write(overlay.join("etc/motd"), "two\n").unwrap();
     assert!(w.ok(&["up", &file, "--dry-run"]).contains("node1: kill (layers changed)"));
@@ -287,7 +288,7 @@ fn a_failing_service_is_told_and_takes_nothing_down() {
     let file = w.file("t-fail", &yaml("t-fail", 1, more));
     let up = w.stead(&["up", &file]);
     assert!(
-        up.code == 1 && up.stderr.contains("node node1: service broken failed for good: exit 1"),
+        up.code == 1 && up.stderr.contains("node node1: service broken failed permanently: exit 1"),
         "{}",
         up.stderr
     );
@@ -300,7 +301,7 @@ fn a_failing_service_is_told_and_takes_nothing_down() {
     w.down("t-fail");
 }
 
-/// Somebody deletes a cluster's files while it runs.
+/// A cluster's files are deleted while it is running.
 #[test]
 fn machines_without_files_are_ended() {
     let Some(w) = World::new("machines_without_files_are_ended", &["base"]) else { return };
@@ -309,7 +310,7 @@ fn machines_without_files_are_ended() {
         w.ok(&["up", &file]);
         let dir = w.state.join("clusters/t-gone");
         let record = left.map(|name| (dir.join(name), fs::read(dir.join(name)).unwrap()));
-        // What is mounted there cannot be deleted.
+        // rm fails on the mounted layers, which is expected.
         let _ = std::process::Command::new("rm").arg("-rf").arg(&dir).output();
         if let Some((path, bytes)) = record {
             fs::create_dir_all(&dir).unwrap();
@@ -324,14 +325,14 @@ fn machines_without_files_are_ended() {
             );
         }
         let down = w.stead(&["down", "t-gone"]);
-        assert!(down.code == 0 && down.stderr.contains("were deleted while it ran"), "{}", down.stderr);
+        assert!(down.code == 0 && down.stderr.contains("were deleted while it was running"), "{}", down.stderr);
         w.nothing_left("t-gone");
     }
-    // A network without its lock is made again, not twice.
+    // A network that lost its lock file is recreated, without leaving a duplicate.
     w.ok(&["up", &file]);
     fs::remove_file(w.state.join("clusters/t-gone/network/lock")).unwrap();
     w.ok(&["up", &file]);
     let status = w.ok(&["status", "t-gone"]);
-    assert!(!status.contains("lost its supervisor"), "{status}");
+    assert!(!status.contains("supervisor is not running"), "{status}");
     w.down("t-gone");
 }

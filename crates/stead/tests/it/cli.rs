@@ -1,4 +1,4 @@
-//! The command line without a running cluster: help, bad input, schemas, man pages. In this process, without root.
+//! In-process tests of the command line that need no cluster and no root: help, bad input, schemas and man pages.
 
 mod input;
 
@@ -16,7 +16,7 @@ struct Said {
     stderr: String,
 }
 
-/// A state directory and a working directory.
+/// A temporary state directory and working directory.
 struct Place(tempfile::TempDir);
 
 impl Place {
@@ -30,12 +30,12 @@ impl Place {
         self.0.path().join(name)
     }
 
-    /// A file in the working directory.
+    /// Writes a file in the working directory.
     fn file(&self, name: &str, content: impl AsRef<[u8]>) {
         fs::write(self.path("cwd").join(name), content).unwrap();
     }
 
-    /// The record of a cluster that is not up.
+    /// Writes the record of a cluster that is not running.
     fn cluster(&self, name: &str, nodes: u32) {
         let spec = stead_model::ClusterSpec::from_yaml(
             "c.yaml",
@@ -84,7 +84,7 @@ fn stead(args: &[&str]) -> Said {
     Place::new().run(args)
 }
 
-/// The `--help` of every verb that is not hidden, in one text.
+/// Appends the `--help` of a command and all its visible subcommands to `all`.
 fn help(args: &[&str], all: &mut String) {
     let said = stead(&[args, &["--help"]].concat());
     assert_eq!((said.code, said.stderr.as_str()), (0, ""), "{args:?}");
@@ -105,11 +105,11 @@ fn help(args: &[&str], all: &mut String) {
 fn help_reads_well() {
     let mut all = String::new();
     help(&[], &mut all);
-    assert!(!all.contains("supervise"), "hidden verbs are shown");
+    assert!(!all.contains("supervise"), "hidden commands appear in the help");
     insta::assert_snapshot!("help", all);
 }
 
-/// Each file in the folders of verbs is one verb, and each verb has one file.
+/// Each file under `commands/` defines the command of the same name.
 #[test]
 fn a_verb_is_a_file() {
     fn visit(dir: &Path, words: &[&str]) -> usize {
@@ -123,7 +123,7 @@ fn a_verb_is_a_file() {
             let words = [words, &[&name]].concat();
             let said = stead(&[&words[..], &["--help"]].concat());
             let usage = format!("Usage: stead {}", words.join(" "));
-            assert!(said.stdout.contains(&usage), "{}: no such verb\n{}", path.display(), said.stderr);
+            assert!(said.stdout.contains(&usage), "{}: no such command\n{}", path.display(), said.stderr);
             count += 1;
             if path.is_dir() {
                 count += visit(&path, &words);
@@ -152,7 +152,7 @@ fn usage_mistakes_exit_with_2() {
         (&["net", "fault", "lab", "node1:lan"], "--delay"),
         (&["net", "trace", "lab", "node1"], "<TO>"),
         (&["capture", "lab"], "<LINK|FILTER>"),
-        (&["exec", "demo", "node1", "-e", "X", "true"], "not of the form KEY=VALUE"),
+        (&["exec", "demo", "node1", "-e", "X", "true"], "expected KEY=VALUE"),
         (&["reboot", "demo", "node1", "--image", "x", "--no-wait"], "cannot be used with"),
         (&["serve", "rack.yaml", "--proxy-dhcp", "eth0"], "--tftp"),
         (&["fleet", "rebalance", "--window", "6-8"], "a window is two times of day"),
@@ -162,7 +162,7 @@ fn usage_mistakes_exit_with_2() {
         (&["fleet", "plan", "--remote", "a", "--cluster", "b"], "cannot be used with"),
         (&["fleet", "plan", "--snapshot", "a", "--cluster", "b"], "cannot be used with"),
         (&["fleet", "place"], "<NAME>"),
-        (&["fleet", "place", "a", "-c", "memory"], "not of the form KEY=VALUE"),
+        (&["fleet", "place", "a", "-c", "memory"], "expected KEY=VALUE"),
         (&["fleet", "place", "a", "-d", "size=1GiB"], "not of the form DEVICE,KEY=VALUE"),
         (&["fleet", "scriptlet", "--install", "--remove"], "cannot be used with"),
         (&["fleet", "evacuate"], "<MEMBER>"),
@@ -191,7 +191,7 @@ fn usage_mistakes_exit_with_2() {
     }
 }
 
-/// What only a server knows is unknown.
+/// Values that only a server could supply are shown as unknown.
 #[test]
 fn a_plan_from_a_snapshot_needs_no_server() {
     let member = |name: &str| {
@@ -231,7 +231,7 @@ fn a_plan_from_a_snapshot_needs_no_server() {
     assert!(said.stderr.starts_with("without a server it is unknown whether "), "{}", said.stderr);
 }
 
-/// Bad input of every kind, verb by verb: the message and exit code 2, in text and in JSON.
+/// Checks the message and exit code 2 for bad input to each command, as text and as JSON.
 #[test]
 fn bad_input_exits_with_2() {
     let place = Place::new();
@@ -393,7 +393,7 @@ fn bad_input_exits_with_2() {
             args.join(" "),
             said.stderr.replace(root, "/tmp/place")
         ));
-        // The same, for programs.
+        // The JSON form carries the same message.
         let takes_json = place.run(&[args, &["--json"]].concat());
         if !takes_json.stderr.contains("unexpected argument") && !args.contains(&"exec") && args[0] != "one" {
             assert_eq!((takes_json.code, takes_json.stdout.as_str()), (2, ""), "{args:?}");
@@ -408,7 +408,7 @@ fn bad_input_exits_with_2() {
     insta::assert_snapshot!("bad_input", listed);
 }
 
-/// Not bad input: the request is valid, but the cluster is not up.
+/// The request is valid but the cluster is not up, so this is not bad input.
 #[test]
 fn what_is_not_up_fails_with_1_and_a_hint() {
     let place = Place::new();
@@ -422,7 +422,7 @@ fn what_is_not_up_fails_with_1_and_a_hint() {
     ] {
         let said = place.run(args);
         assert_eq!(said.code, 1, "{args:?}: {}", said.stderr);
-        assert!(said.stderr.contains("\nhint: `stead up FILE`"), "{args:?}: {}", said.stderr);
+        assert!(said.stderr.contains("\nhint: run `stead up FILE`"), "{args:?}: {}", said.stderr);
     }
 }
 
@@ -435,7 +435,7 @@ fn a_mistake_in_arguments_is_json_where_json_was_asked_for() {
         assert_eq!(object["error"]["kind"], "bad-input", "{args:?}");
         assert!(!object["error"]["message"].as_str().unwrap().starts_with("error:"), "{args:?}");
     }
-    // A flag after `--` belongs to another program.
+    // A flag after `--` belongs to the remote command.
     let said = stead(&["exec", "No_Such", "node1", "--", "list", "--json"]);
     assert!(said.code == 2 && said.stderr.starts_with("error: "), "{}", said.stderr);
 }
@@ -474,7 +474,7 @@ fn kernels_are_judged_by_their_configuration() {
     place.file("more", "CONFIG_NF_TABLES=y\n");
     let said = place.run(&["kernel", "check", "small", "--for", "proxy-nftables"]);
     insta::assert_snapshot!(format!("{}{}", said.stdout, said.code));
-    // Nobody asked for something.
+    // Without --for, missing options are not an error.
     assert_eq!(place.run(&["kernel", "check", "small"]).code, 0);
     let found: Value =
         serde_json::from_str(&place.run(&["kernel", "check", "small", "--json"]).stdout).unwrap();

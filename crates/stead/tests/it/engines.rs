@@ -1,4 +1,4 @@
-//! Real engines: Incus and LXD nodes with instances from our own image, in namespaces.
+//! Tests of real Incus and LXD clusters on namespace nodes, with instances from Stead's own image.
 
 mod state;
 
@@ -12,7 +12,7 @@ use std::{
     thread,
 };
 
-/// Puts the instance image into the cluster and launches one container on each of two members, by the stock client.
+/// Imports the instance image and launches one container on each of two members, using the engine's client.
 fn instances(w: &World, cluster: &str, members: [&str; 2]) -> Option<()> {
     let shown: Value = serde_json::from_str(&w.ok(&["image", "show", "debian-12", "--json"])).unwrap();
     let path = |key: &str| shown["paths"][key].as_str().unwrap().to_owned();
@@ -29,8 +29,8 @@ fn instances(w: &World, cluster: &str, members: [&str; 2]) -> Option<()> {
     for (name, member) in ["c1", "c2"].iter().zip(members) {
         run(&["launch", "debian-12", name, "--target", member]);
     }
-    // They get real addresses of the cluster's LAN, by DHCP and DHCPv6, and names with them.
-    eventually("both instances have addresses of both families", || {
+    // The instances get addresses and DNS names on the cluster's LAN through DHCP and DHCPv6.
+    eventually("both instances have IPv4 and IPv6 addresses", || {
         let status = w.status(cluster);
         let list = status["instances"].as_array().unwrap();
         list.len() == 2
@@ -55,7 +55,7 @@ fn instances(w: &World, cluster: &str, members: [&str; 2]) -> Option<()> {
     Some(())
 }
 
-/// Every member is online: what `up` and `scale` promise when they end, so at once.
+/// Asserts that all members are online immediately, as `up` and `scale` guarantee when they return.
 #[track_caller]
 fn online(w: &World, cluster: &str, kind: &str, count: usize) {
     let status = w.status(cluster);
@@ -65,11 +65,11 @@ fn online(w: &World, cluster: &str, kind: &str, count: usize) {
     assert!(well, "{status:#}");
 }
 
-/// Part of a preseed whose scalars read in more than one way, with a setting that engines only keep once they are clustered.
+/// A preseed with ambiguous YAML scalars, and a setting that the engines only accept once they are clustered.
 const WRITTEN: &str = "preseed: {config: {cluster.offline_threshold: 30}, profiles: [{name: written, config: {user.a: 1.50, user.b: 0755, user.c: 1e3, user.d: yes, \
                        user.e: 0x1F, user.f: 2001-12-14, user.g: 123456789012345678901234567890, user.h: \"1.50\"}}]}";
 
-/// Settings of a profile are the characters of the file, as Incus 6.0 and LXD 5.0 have them from their own tool.
+/// Asserts that profile values keep their literal text, as with the preseed commands of Incus 6.0 and LXD 5.0.
 #[track_caller]
 fn is_as_written(w: &World, cluster: &str) {
     for (key, value) in [
@@ -89,8 +89,8 @@ fn is_as_written(w: &World, cluster: &str) {
     assert_eq!(said.stdout.trim(), "30", "{}", said.stderr);
 }
 
-/// An instance that may nest gets its own proc and sysfs in a user namespace of its own: the kernel allows that only where
-/// whole ones are seen, and those of a namespace node are partly covered.
+/// Asserts that a nesting instance can mount proc and sysfs in its own user namespace. The kernel only allows that if
+/// unobscured mounts are visible, and those of a namespace node are partly covered.
 #[track_caller]
 fn nests(w: &World, cluster: &str, instance: &str) {
     let run = |args: &[&str]| {
@@ -101,7 +101,7 @@ fn nests(w: &World, cluster: &str, instance: &str) {
     run(&["config", "set", instance, "security.nesting=true"]);
     run(&["restart", "--force", instance]);
     let inner = "unshare --user --map-root-user --pid --fork --net --mount-proc sh -c 'cat /proc/1/comm && mount -t sysfs sys /mnt && ls /mnt/class/net'";
-    eventually("the instance nests", || {
+    eventually("nesting works in the instance", || {
         w.client(cluster, &["exec", instance, "--", "sh", "-c", inner])
             .is_some_and(|s| s.stdout.split_whitespace().eq(["sh", "lo"]))
     });
@@ -119,7 +119,7 @@ fn an_engine_that_refuses_its_preseed_ends_up_at_once() {
     let said = w.stead(&["up", &file]);
     assert_eq!(said.code, 1, "{}", said.stderr);
     assert!(
-        said.stderr.contains("its engine cannot be set up") && said.stderr.contains("no.such"),
+        said.stderr.contains("cannot configure its engine") && said.stderr.contains("no.such"),
         "{}",
         said.stderr
     );
@@ -140,12 +140,12 @@ fn three_incus_nodes_run_instances() {
     let pools = w.client("t-incus", &["storage", "list", "--format", "csv"]).unwrap().stdout;
     assert!(pools.contains("default,btrfs"), "{pools}");
     nests(&w, "t-incus", "c1");
-    // A member that is renamed in the engine is the same node.
+    // A member that is renamed in the engine is still recognised as the same node.
     let renamed = w.client("t-incus", &["cluster", "rename", "node3", "renamed"]).unwrap();
     assert_eq!(renamed.code, 0, "{}", renamed.stderr);
     w.ok(&["up", &file]);
     online(&w, "t-incus", "incus", 3);
-    // Scaling in evacuates: c2 leaves node3 and goes on elsewhere; scaling out joins.
+    // Scaling in evacuates c2 from node3, and scaling out joins a new member.
     w.ok(&["scale", "t-incus", "2"]);
     online(&w, "t-incus", "incus", 2);
     let place = |w: &World| {
@@ -164,7 +164,7 @@ fn three_incus_nodes_run_instances() {
     assert_eq!(
         members.split_whitespace().collect::<Vec<_>>(),
         ["node1", "node2"],
-        "the renamed member is gone"
+        "the renamed member must have been removed"
     );
     w.ok(&["scale", "t-incus", "3"]);
     online(&w, "t-incus", "incus", 3);
@@ -172,7 +172,8 @@ fn three_incus_nodes_run_instances() {
     w.down("t-incus");
 }
 
-/// What a node still has when it leaves: what would be lost keeps it, before anything is stopped; the rest goes where it may go.
+/// Scaling in is rejected, before anything is stopped, if it would lose data. Otherwise instances move to members that
+/// they are allowed on.
 #[test]
 fn nodes_leave_without_harm() {
     let Some(w) = World::new("nodes_leave_without_harm", &["incus-node", "debian-12"]) else { return };
@@ -192,7 +193,7 @@ fn nodes_leave_without_harm() {
         format!("{} on {}", found["state"].as_str().unwrap(), found["node"].as_str().unwrap())
     };
 
-    // An instance of a project that may use node1 and node3 only.
+    // An instance in a project that is restricted to node1 and node3.
     incus("cluster group create east");
     for node in ["node1", "node3"] {
         incus(&format!("cluster group assign {node} default,east"));
@@ -202,7 +203,7 @@ fn nodes_leave_without_harm() {
     );
     incus("profile device add default root disk path=/ pool=default --project p");
     incus("launch debian-12 bound --project p --target node3");
-    // What a copy leaves that failed while its daemon lived on.
+    // Simulate the leftovers of a failed migration.
     let copy = "/var/lib/incus/storage-pools/default/containers/migration.4711";
     on("node3", &["mkdir", "-m", "0100", copy]);
     on("node3", &["btrfs", "subvolume", "create", &format!("{copy}/.migration-send")]);
@@ -217,7 +218,7 @@ fn nodes_leave_without_harm() {
     assert!(refused.code == 1 && refused.stderr.contains("(passing)"), "{}", refused.stderr);
     assert_eq!(place("passing"), "Running on node3");
     incus("delete --force passing");
-    // A directory of the same name on another node has other data.
+    // A host directory with the same path on another node holds different data, so the instance cannot move.
     for node in ["node1", "node2", "node3"] {
         on(node, &["mkdir", "/var/only"]);
     }
@@ -235,20 +236,20 @@ fn nodes_leave_without_harm() {
     assert_eq!(place("p/bound"), "Running on node1");
     assert!(place("c2").starts_with("Running on node"), "{}", place("c2"));
 
-    // Nothing is lost with a member that is down: it comes back first.
+    // A member that is down cannot be removed while it has instances.
     let state = fs::read_to_string(w.state.join("clusters/t-leave/nodes/node2/state.json")).unwrap();
     let state: Value = serde_json::from_str(&state).unwrap();
     let supervisor = state["supervisor_pid"].as_i64().and_then(|pid| Pid::from_raw(pid as i32)).unwrap();
     kill_process(supervisor, Signal::KILL).unwrap();
     eventually("node2 is down", || w.status("t-leave")["nodes"][1]["phase"] == "stopped");
     let refused = w.stead(&["scale", "t-leave", "1"]);
-    assert!(refused.code == 1 && refused.stderr.contains("would be lost with it (c1)"), "{}", refused.stderr);
+    assert!(refused.code == 1 && refused.stderr.contains("would be lost (c1)"), "{}", refused.stderr);
     w.ok(&["scale", "t-leave", "2"]);
-    eventually("c1 runs again", || place("c1") == "Running on node2");
+    eventually("c1 is running again", || place("c1") == "Running on node2");
 
-    // A member that somebody evacuated, and that has kept its instances.
+    // A manually evacuated member that still has its stopped instances.
     let evacuate = "exec -T t-leave node1 -- incus query -X POST /1.0/cluster/members/node2/state --wait -d {\"action\":\"evacuate\",\"mode\":\"stop\"}";
-    // Its daemon has just started, and takes no such request for a moment.
+    // The daemon has just started and briefly rejects this request.
     eventually("node2 is evacuated", || w.stead(&evacuate.split(' ').collect::<Vec<_>>()).code == 0);
     assert_eq!(place("c1"), "Stopped on node2");
     w.ok(&["scale", "t-leave", "1"]);
@@ -292,7 +293,7 @@ fn an_instance_outlives_the_reboot_of_its_node() {
     eventually("node2 is an online member again", || {
         w.status("t-keep")["nodes"][1]["engine"]["state"] == "online"
     });
-    eventually("c2 runs again with what it had", || {
+    eventually("c2 is running again with its file", || {
         w.client("t-keep", &["exec", "c2", "--", "cat", "/root/file"])
             .is_some_and(|s| s.code == 0 && s.stdout == "kept\n")
     });
@@ -302,16 +303,16 @@ fn an_instance_outlives_the_reboot_of_its_node() {
         all.map(|i| i["state"].as_str().unwrap_or_default().to_owned()).collect::<Vec<_>>()
     };
     let both_run = || states() == ["Running", "Running"];
-    // All members stop at once, and none of their instances is killed.
+    // All members stop together without killing any instance.
     w.ok(&["down", "t-keep", "--keep-disks"]);
     w.ok(&["up", &file]);
-    eventually("both instances run again", both_run);
-    // Killed when it has stopped one of them, it is finished by `up`, which starts them again.
+    eventually("both instances are running again", both_run);
+    // Kill `down` after it has stopped one instance. `up` finishes the shutdown and restarts both.
     let mut down = w.command(&["down", "t-keep", "--keep-disks"]).stderr(Stdio::null()).spawn().unwrap();
     while both_run() && down.try_wait().unwrap().is_none() {}
     let _ = (down.kill(), down.wait());
     w.ok(&["up", &file]);
-    eventually("both instances run once more", both_run);
+    eventually("both instances are running after the interrupted down", both_run);
     for node in ["node1", "node2"] {
         let log = w.ok(&["logs", "t-keep", node, "incusd", "-n", "1000"]);
         assert!(!log.contains("forcefully"), "{log}");
@@ -331,7 +332,7 @@ fn a_changed_overlay_file_costs_no_quorum() {
     );
     w.ok(&["up", &file]);
     let nodes = ["node1", "node2", "node3"];
-    // A member answers this from the cluster's database, so never without a quorum.
+    // This query reads the cluster database, so it only succeeds with quorum.
     let answers = |node: &str| {
         let asked = ["exec", "t-roll", node, "--", "incus", "query", "/1.0/cluster/members?recursion=1"];
         let said = w.stead(&asked);
@@ -353,15 +354,15 @@ fn a_changed_overlay_file_costs_no_quorum() {
         assert_eq!(up.code, 0, "{}", up.stderr);
     });
     let (rounds, silent) = (rounds.into_inner(), silent.into_inner());
-    assert!(rounds > 1, "the change was over before anybody asked");
-    assert_eq!(silent, 0, "of {rounds} questions, so many had no answer from any member");
+    assert!(rounds > 1, "the restart finished before the probe ran");
+    assert_eq!(silent, 0, "no member responded in some of the {rounds} probe rounds");
     online(&w, "t-roll", "incus", 3);
     assert!(nodes.iter().all(|n| w.exec("t-roll", n, &["cat", "/etc/motd"]) == "two\n"));
     w.down("t-roll");
 }
 
-/// From five members on there are event hubs; and events reach members that listen to hubs alone: the stock client waits
-/// for an operation on another member by them.
+/// Clusters with five or more members get event hubs. Launching on other members checks that events still arrive,
+/// because the client waits for them.
 #[test]
 fn five_incus_nodes_have_event_hubs() {
     let Some(w) = World::new("five_incus_nodes_have_event_hubs", &["incus-node", "debian-12"]) else {

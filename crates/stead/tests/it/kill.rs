@@ -1,4 +1,5 @@
-//! Killed at any moment, `up`, `scale` and `down` leave a state from which `up` completes and `down` cleans.
+//! Kills `up`, `scale` and `down` at random moments, and checks that `up` can always resume and `down` can always clean
+//! up.
 
 use crate::common::{
     World, eventually,
@@ -27,11 +28,12 @@ fn rounds(w: &World, cluster: &str, file: &str, kills: u32, well: impl Fn(&World
         tries += 1;
         assert!(
             tries < kills * 8,
-            "only {landed} of {tries} commands were still running when they were to be killed"
+            "only {landed} of {tries} commands were still running at the time of the kill"
         );
-        let exists = !w.stead(&["status", cluster]).stderr.contains("there is no cluster");
+        let exists = !w.stead(&["status", cluster]).stderr.contains("not found on this host");
         let verb = random.below(if exists { 4 } else { 1 });
-        // Sooner after each miss in a row: the machine may have had more to do when the times were taken.
+        // Kill sooner after each consecutive miss, because the host may have been busier when the durations were
+        // measured.
         let mut moment = |takes: u64| Duration::from_micros(random.below(takes) >> misses.min(10));
         let hit = match verb {
             0 => killed(w, &["up", file], moment(up_takes)),
@@ -42,18 +44,18 @@ fn rounds(w: &World, cluster: &str, file: &str, kills: u32, well: impl Fn(&World
         landed += u32::from(hit);
         misses = if hit { 0 } else { misses + 1 };
         match random.below(3) {
-            // Go on from whatever is there,
+            // Resume from the current state,
             0 => {
                 w.ok(&["up", file]);
                 well(w);
             }
-            // clean it up,
+            // clean up,
             1 => {
                 let said = w.stead(&["down", cluster]);
-                assert!(said.code == 0 || said.stderr.contains("there is no cluster"), "{}", said.stderr);
+                assert!(said.code == 0 || said.stderr.contains("not found on this host"), "{}", said.stderr);
                 w.nothing_left(cluster);
             }
-            // or be killed again on top of it.
+            // or kill the next command too.
             _ => {}
         }
     }
@@ -63,7 +65,7 @@ fn rounds(w: &World, cluster: &str, file: &str, kills: u32, well: impl Fn(&World
     println!("{landed} kills in {tries} commands");
 }
 
-/// Both nodes are so at once, without a moment's grace: that is what a command that succeeded says.
+/// Asserts that both nodes have this value immediately, as a successful command guarantees.
 #[track_caller]
 fn both(w: &World, cluster: &str, key: &str, value: &str) {
     let status = w.status(cluster);
@@ -72,7 +74,7 @@ fn both(w: &World, cluster: &str, key: &str, value: &str) {
     assert!(well, "{status:#}");
 }
 
-/// Both members are online now and stay so.
+/// Asserts that both members are online and stay online.
 #[track_caller]
 fn online(w: &World, cluster: &str) {
     for _ in 0..6 {
@@ -81,7 +83,7 @@ fn online(w: &World, cluster: &str) {
     }
 }
 
-/// The first process that `parent` has started with these words in its arguments; `None` when `parent` ends without.
+/// Returns the first child of `parent` whose arguments contain `words`, or `None` if `parent` exits first.
 fn child_with(parent: &mut Child, words: &str) -> Option<Pid> {
     while parent.try_wait().unwrap().is_none() {
         for thread in fs::read_dir(format!("/proc/{}/task", parent.id())).into_iter().flatten().flatten() {
@@ -97,8 +99,8 @@ fn child_with(parent: &mut Child, words: &str) -> Option<Pid> {
     None
 }
 
-/// Supervisors outlive their command from when they hold their lock. One that is only starting must not: it would come
-/// to its lock after the next command found it free.
+/// A supervisor only outlives its command once it holds its lock. Otherwise it could take the lock after the next
+/// command has found it free.
 #[test]
 fn what_a_killed_command_was_starting_dies_with_it() {
     const ROUNDS: u32 = 24;
@@ -109,12 +111,12 @@ fn what_a_killed_command_was_starting_dies_with_it() {
         let words = ["network run", "machine supervise"][round as usize % 2];
         let mut up = w.command(&["up", &file]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let Some(supervisor) = child_with(&mut up, words) else {
-            // On a busy host `up` may be through before anybody looks.
+            // On a busy host, `up` may finish before the child is seen.
             w.down("t-late");
             continue;
         };
         seen += 1;
-        // As slow as a busy host would make it.
+        // Freeze the supervisor to simulate a slow host.
         kill_process(supervisor, Signal::STOP).unwrap();
         up.kill().unwrap();
         up.wait().unwrap();
@@ -124,16 +126,16 @@ fn what_a_killed_command_was_starting_dies_with_it() {
         };
         let lives = || Path::new("/proc").join(supervisor.to_string()).exists();
         let held = holds();
-        // It may be gone already.
+        // The supervisor may already have exited.
         let _ = kill_process(supervisor, Signal::CONT);
         if !held {
-            eventually("it is gone", || {
-                assert!(!holds(), "it took a lock that was free");
+            eventually("the supervisor exits", || {
+                assert!(!holds(), "the supervisor took its lock after its command was killed");
                 !lives()
             });
             caught += 1;
         }
-        // The next command goes on from there, whatever it is.
+        // Both `up` and `down` must cope with the resulting state.
         if round % 4 < 2 {
             w.ok(&["up", &file]);
             both(&w, "t-late", "/phase", "running");
@@ -141,10 +143,10 @@ fn what_a_killed_command_was_starting_dies_with_it() {
         w.down("t-late");
         assert!(!w.state.join("clusters/t-late").exists());
     }
-    println!("{caught} of {seen} were only starting, in {ROUNDS} rounds");
+    println!("{caught} of {seen} supervisors were caught before taking their lock, in {ROUNDS} rounds");
     assert!(
         seen > 0 && caught > seen / 4,
-        "only {caught} of {seen} were only starting when they were stopped"
+        "only {caught} of {seen} supervisors were caught before taking their lock"
     );
 }
 
@@ -177,8 +179,8 @@ fn incus_cluster_survives_kills() {
     rounds(&w, "t-killi", &file, often(8, 100), |w| online(w, "t-killi"));
 }
 
-/// The engine goes on with a removal after the command that asked for it was killed, so the next `up` meets it at any
-/// stage: not begun, evacuating, leaving the database, resetting itself, gone.
+/// The engine continues a removal after the command is killed, so the next `up` can find it at any stage: not started,
+/// evacuating, leaving the database, resetting, or done.
 #[test]
 fn a_removal_cut_short_at_any_moment_is_taken_back() {
     let Some(w) = World::new("a_removal_cut_short_at_any_moment_is_taken_back", &["incus-node"]) else {
@@ -199,7 +201,7 @@ fn a_removal_cut_short_at_any_moment_is_taken_back() {
         if killed(&w, &["scale", "t-killr", "1"], after) {
             landed += 1;
         } else {
-            // It takes less by now than when the machine had more to do.
+            // The command has become faster than it was when measured.
             takes = after;
         }
     }
@@ -207,7 +209,7 @@ fn a_removal_cut_short_at_any_moment_is_taken_back() {
     online(&w, "t-killr");
     assert!(
         landed > moments / 2,
-        "only {landed} of {moments} commands still ran when they were to be killed"
+        "only {landed} of {moments} commands were still running at the time of the kill"
     );
     w.down("t-killr");
 }

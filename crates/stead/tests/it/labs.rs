@@ -1,4 +1,4 @@
-//! Topologies with real packets: the ways that they take, what is wrong with links, and clusters that are kept.
+//! Tests of lab topologies with real packets: paths, link faults, power operations, and saving and restarting clusters.
 
 use crate::common::{World, eventually, faults::killed};
 use serde_json::Value;
@@ -17,10 +17,10 @@ use stead_testkit::{
     wait::{EMULATED, SOON, within},
 };
 
-/// How many connections are divided. With so many, one of four equal ways is left out once in twenty million runs.
+/// Connections per trace. With 64, one of four equal-cost paths goes unused once in twenty million runs.
 const CONNECTIONS: &str = "64";
 
-/// An example's text, with another name than its own: somebody may look at that one meanwhile.
+/// Returns an example's name and text, renamed so that it does not clash with a running copy of the example.
 fn example(name: &str) -> (String, String) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/labs");
     let text = fs::read_to_string(folder.join(format!("{name}.yaml"))).unwrap();
@@ -31,7 +31,7 @@ fn example(name: &str) -> (String, String) {
     (own, renamed + backend)
 }
 
-/// The ways from one node to another, each as the nodes between them.
+/// Returns the paths between two nodes, each as its intermediate nodes.
 #[track_caller]
 fn ways(w: &World, lab: &str, from: &str, to: &str) -> BTreeSet<String> {
     let text = w.ok(&["net", "trace", lab, from, to, "--connections", CONNECTIONS, "--json"]);
@@ -44,16 +44,16 @@ fn ways(w: &World, lab: &str, from: &str, to: &str) -> BTreeSet<String> {
     ways.iter().map(nodes).collect()
 }
 
-/// From, to, and the nodes between them on each way.
+/// Source, destination, and the intermediate nodes of each expected path.
 type Ways<'a> = (&'a str, &'a str, &'a [&'a str]);
 
-/// Brings up examples, one after the other, and follows packets.
+/// Starts each example in turn and checks its paths.
 fn packets_go(test: &str, labs: &[(&str, &[Ways<'_>])]) {
     let Some(w) = World::new(test, &["base"]) else { return };
     for (name, wanted) in labs {
         let (lab, text) = example(name);
         w.ok(&["up", &w.file(&lab, &text)]);
-        // Of what goes wrong later in some of them.
+        // Some examples schedule faults, so clear them.
         w.ok(&["net", "heal", &lab]);
         for (from, to, between) in *wanted {
             let wanted: BTreeSet<String> = between.iter().map(|way| (*way).to_owned()).collect();
@@ -110,13 +110,13 @@ fn packets_keep_to_their_way() {
     );
 }
 
-/// In virtual machines, whose kernel makes bonds and tags.
+/// Uses VMs, because their kernel supports bonds and VLANs.
 #[test]
 fn machines_make_bonds_and_tags() {
     let Some(w) = World::new("machines_make_bonds_and_tags", &["base"]) else { return };
     let (lab, text) = example("tagged");
     w.ok(&["up", &w.file(&lab, &text)]);
-    // The link of the bond that a packet with a tag takes, if it arrives.
+    // Returns the bond link that a tagged packet takes, or `None` if it is lost.
     let took = || {
         let said = w.stead(&["net", "trace", &lab, "node1", "node2:green", "--json"]);
         let ways: Value = serde_json::from_str(&said.stdout).ok().filter(|_| said.code == 0)?;
@@ -145,7 +145,7 @@ fn links_are_bad_as_long_as_they_shall_be() {
         let ways: Value = serde_json::from_str(&said.stdout).unwrap_or_else(|_| panic!("{}", said.stderr));
         (said.code, ways[0].clone())
     };
-    // The file's own timeline.
+    // The cluster file's fault timeline is active.
     let (code, way) = trace();
     assert!(code == 0 && way["took_us"].as_u64().unwrap() >= 40_000, "{way}");
     let status = w.ok(&["net", "status", "t-faults"]);
@@ -153,11 +153,11 @@ fn links_are_bad_as_long_as_they_shall_be() {
     assert!(w.ok(&["net", "fault", "t-faults", "node1:ether", "--delay", "0", "--down"]).contains("cut"));
     let (code, way) = trace();
     assert!(code == 1 && way["arrives"] != true, "{way}");
-    // Agents are reached by another network: this one fails alone.
+    // Agents are reached over the management network, so they are unaffected.
     assert_eq!(w.status("t-faults")["nodes"][0]["phase"], "running");
     w.ok(&["net", "heal", "t-faults"]);
     assert_eq!(trace().0, 0);
-    // 1.4 MB leave at once; a link of 1 Mbit/s takes 11 s for them, and keeps none for so long.
+    // Send 1.4 MB at once. A 1 Mbit/s link would need 11 s, so it drops most of it.
     let said = w.ok(&["net", "fault", "t-faults", "node1:ether", "--rate", "1mbit"]);
     assert!(said.contains("1mbit") && said.contains("carried by"), "{said}");
     let got = || {
@@ -172,11 +172,11 @@ fn links_are_bad_as_long_as_they_shall_be() {
     let passed = got() - before;
     assert!((10_000..700_000).contains(&passed), "{passed} bytes");
     w.ok(&["net", "heal", "t-faults", "node1:ether"]);
-    // What passes a link is seen on this host.
+    // Traffic on a link can be captured on the host.
     let file = w.state.join("seen.pcapng");
     let seen = ["capture", "t-faults", "node2:ether", "--count", "6", "--write", file.to_str().unwrap()];
     let mut capture = w.command(&seen).stderr(Stdio::null()).spawn().unwrap();
-    eventually("six frames", || {
+    eventually("six frames are captured", || {
         trace();
         capture.try_wait().unwrap().is_some()
     });
@@ -198,24 +198,24 @@ fn a_timeline_is_seen_on_the_page_and_in_captures() {
     let text =
         text.replacen(&own, lab, 1) + "faults: [{link: second, at: 1s, for: 4s, every: 8s, down: true}]\n";
     w.ok(&["up", &w.file(lab, &text)]);
-    // IPv6, over three routers.
+    // Ping over IPv6, across three routers.
     let far = w.exec(lab, "tester1", &["ip", "-6", "-o", "address", "show", "eth1", "scope", "global"]);
     let far = far.split_whitespace().nth(3).and_then(|address| address.split('/').next()).unwrap();
     let answers = || w.stead(&["exec", "-T", lab, "node1", "--", "ping", "-c1", "-W1", far]).code == 0;
     let is_down = || w.ok(&["net", "status", lab]).contains("down");
     eventually("the link fails", || is_down() && !answers());
-    eventually("it works again", answers);
-    eventually("it fails again", is_down);
+    eventually("the link recovers", answers);
+    eventually("the link fails again", is_down);
     w.ok(&["net", "heal", lab]);
     eventually("the timeline has ended", answers);
     assert_eq!(ways(&w, lab, "node1", far), BTreeSet::from(["router1 router2 router3".to_owned()]));
 
-    // tcpdump reads what has passed a filter, and nothing else.
+    // tcpdump can read the capture, which only contains frames that match the filter.
     let file = w.state.join("seen.pcapng");
     let file = file.to_str().unwrap();
     let seen = ["capture", lab, "first", "icmp6 and ip6[40] == 128", "--count", "2", "--write", file];
     let mut capture = w.command(&seen).stderr(Stdio::null()).spawn().unwrap();
-    eventually("two requests", || answers() && capture.try_wait().unwrap().is_some());
+    eventually("two echo requests are captured", || answers() && capture.try_wait().unwrap().is_some());
     let read = run("tcpdump", &["-n", "-Z", "root", "-r", file]);
     assert_eq!((read.lines().count(), read.matches("echo request").count()), (2, 2), "{read}");
 
@@ -233,7 +233,7 @@ fn a_timeline_is_seen_on_the_page_and_in_captures() {
     w.down(lab);
 }
 
-/// A program that ends with the test.
+/// Kills a child process on drop.
 struct Ends(Child);
 
 impl Drop for Ends {
@@ -243,7 +243,7 @@ impl Drop for Ends {
     }
 }
 
-/// The recipe of docs/labs.md: routers with another image than the rest, whose routes follow a fault.
+/// Runs the FRR recipe from docs/labs.md: routers use their own image and reroute around a failure.
 #[test]
 fn routers_with_frr_find_another_way() {
     let test = "routers_with_frr_find_another_way";
@@ -262,10 +262,10 @@ fn routers_with_frr_find_another_way() {
     w.ok(&["net", "heal", lab]);
     let learned =
         || w.exec(lab, "router1", &["ip", "route", "show", "proto", "ospf"]).matches("nexthop").count() >= 2;
-    within(EMULATED, "OSPF has found both ways", learned);
+    within(EMULATED, "OSPF has learned both paths", learned);
     w.ok(&["stop", lab, "router3", "--kill"]);
     let arrive = ["net", "trace", lab, "node1", "tester1", "--connections", CONNECTIONS];
-    within(EMULATED, "all packets take the other way", || w.stead(&arrive).code == 0);
+    within(EMULATED, "all packets take the remaining path", || w.stead(&arrive).code == 0);
     assert_eq!(ways(&w, lab, "node1", "tester1"), BTreeSet::from(["router1 router4 router2".to_owned()]));
     w.down(lab);
     w.ok(&["image", "rm", "test-frr"]);
@@ -286,7 +286,7 @@ fn routers_are_switched_off_and_on_in_two_labs_with_equal_addresses() {
     let unknown = w.stead(&["stop", "t-power", "router2", "router9"]);
     assert!(unknown.code == 2 && !is_new(), "{unknown:?}");
     for stop in [&["stop", "t-power", "router2"][..], &["stop", "t-power", "router2", "--kill"]] {
-        // Each of them may be repeated.
+        // Stop and start are idempotent.
         w.ok(stop);
         w.ok(stop);
         assert!(!arrives("t-power") && arrives("t-beside"));
@@ -296,12 +296,12 @@ fn routers_are_switched_off_and_on_in_two_labs_with_equal_addresses() {
         assert!(!is_new());
         eventually("a packet arrives again", || arrives("t-power"));
     }
-    // A fault outlasts its node.
+    // A fault survives a reset of its node.
     w.ok(&["net", "fault", "t-power", "router2:eth1", "--down"]);
     w.ok(&["reset", "t-power", "router2"]);
     assert!(is_new());
     assert!(!arrives("t-power"));
-    // And the name of its link.
+    // It also survives renaming its link.
     w.ok(&[
         "up",
         &w.file("t-power", &text.replacen(&lab, "t-power", 1).replace("name: first", "name: other")),
@@ -322,7 +322,7 @@ fn clusters_are_kept_and_reached_as_a_whole() {
     let text = "name: t-held\nimage: base\nnodes: 2\nmachine:\n  backend: namespace\n  persistent_root: true\n  \
                 disks: [{name: data, size: 128MiB, role: data}]\n";
     w.ok(&["up", &w.file("t-held", text)]);
-    // All nodes at once.
+    // Copy to and run on all nodes.
     let here = w.state.join("word");
     fs::write(&here, "kept\n").unwrap();
     w.ok(&["cp", here.to_str().unwrap(), "t-held/:/root/word"]);
@@ -336,14 +336,14 @@ fn clusters_are_kept_and_reached_as_a_whole() {
     let back = w.state.join("back");
     w.ok(&["cp", "t-held/:/root/word", back.to_str().unwrap()]);
     assert_eq!(fs::read_to_string(back.join("node2/word")).unwrap(), "kept\n");
-    // Over a boot of this host.
+    // Simulate a reboot of the host.
     w.ok(&["down", "--all", "--keep-disks"]);
     w.ok(&["up", "--all"]);
     assert!(words().contains("node2  kept"));
     w.ok(&["down", "t-held", "--keep-disks"]);
     w.ok(&["up", "--all"]);
-    assert_eq!(w.status("t-held")["nodes"][0]["phase"], "stopped", "it was stopped on purpose");
-    // To somewhere else.
+    assert_eq!(w.status("t-held")["nodes"][0]["phase"], "a deliberately stopped cluster must stay stopped", "it was stopped on purpose");
+    // Save the cluster and load it elsewhere.
     let parcel = w.state.join("keep.stead");
     let parcel = parcel.to_str().unwrap();
     let folder =
@@ -351,16 +351,16 @@ fn clusters_are_kept_and_reached_as_a_whole() {
     let before = folder();
     for after_ms in [10, 40, 160] {
         killed(&w, &["save", "t-held", parcel], Duration::from_millis(after_ms));
-        // It was whole by then.
+        // The save may have completed before the kill.
         let _ = fs::remove_file(parcel);
         assert_eq!(folder(), before);
     }
     w.ok(&["save", "t-held", parcel]);
-    assert_eq!(fs::metadata(parcel).unwrap().permissions().mode() & 0o777, 0o600, "it has keys in it");
+    assert_eq!(fs::metadata(parcel).unwrap().permissions().mode() & 0o777, 0o600, "the archive contains keys and must be private");
     let again = w.stead(&["up", "--from", parcel]);
     assert!(again.code == 2 && again.stderr.contains("t-held"), "{}", again.stderr);
     w.down("t-held");
-    // A host without any image.
+    // Simulate a host without any images.
     let other = World::new("clusters_are_kept_and_reached_as_a_whole", &[]).unwrap();
     fs::remove_file(other.state.join("images")).unwrap();
     other.ok(&["up", "--from", parcel]);

@@ -1,4 +1,4 @@
-//! The command line, and real clusters made by it.
+//! Integration tests of the command line and of the real clusters that it creates.
 
 mod base_cluster;
 mod chart;

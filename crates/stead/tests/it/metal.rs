@@ -1,4 +1,5 @@
-//! Images on bare machines, as QEMU emulates them: firmware finds a disk or the network by itself, and GRUB or iPXE loads the rest.
+//! Bare-metal boot tests, using QEMU as the hardware: the firmware boots from disk or network, and GRUB or iPXE loads
+//! the image.
 
 use crate::common::{World, said};
 use serde_json::Value;
@@ -21,14 +22,14 @@ use stead_testkit::{
 };
 
 const QEMU: &str = "qemu-system-x86_64";
-/// Firmware with UEFI, of the package `ovmf`. QEMU's own is a BIOS.
+/// UEFI firmware from the `ovmf` package. QEMU defaults to a BIOS.
 const UEFI: &str = "/usr/share/ovmf/OVMF.fd";
-/// For the kernel: where it prints, and what makes emulation faster. Not `tsc=reliable`: a busy host misleads the kernel about the speed of
-/// its clock, which it has to notice.
+/// Kernel arguments for the serial console and faster emulation. `tsc=reliable` is omitted, because the kernel must be
+/// able to detect a miscalibrated clock on a busy host.
 const WORDS: &str =
     "console=ttyS0 quiet no_timer_check mitigations=off nokaslr cryptomgr.notests stead.disk_wait=10";
 
-/// A bare machine. A reboot ends it.
+/// An emulated bare-metal machine. QEMU exits when it reboots.
 struct Machine {
     child: Child,
     console: PathBuf,
@@ -64,10 +65,10 @@ impl Machine {
         wait::within(wait::EMULATED, what, || self.text().contains(what));
     }
 
-    /// All that it said.
+    /// Waits for the machine to reboot and returns its console output.
     #[track_caller]
     fn ends(&mut self) -> String {
-        wait::within(wait::EMULATED, "it reboots", || self.child.try_wait().unwrap().is_some());
+        wait::within(wait::EMULATED, "the machine reboots", || self.child.try_wait().unwrap().is_some());
         self.text()
     }
 }
@@ -82,12 +83,12 @@ impl Drop for Machine {
     }
 }
 
-/// A disk as an option of QEMU's.
+/// Returns the QEMU `-drive` option for a disk.
 fn drive(disk: &Path) -> String {
     format!("file={},if=virtio,format=raw", disk.display())
 }
 
-/// The first byte of a partition.
+/// Returns a partition's byte offset.
 fn start(disk: &File, part: Part) -> u64 {
     let mut copy = vec![0; COPY_BYTES];
     disk.read_exact_at(&mut copy, SECTOR).unwrap();
@@ -95,10 +96,10 @@ fn start(disk: &File, part: Part) -> u64 {
     table.partitions.iter().find(|partition| partition.number == part.number()).unwrap().first * SECTOR
 }
 
-/// Puts an image into the other slot whose topmost layer is damaged, to be tried at the next boot, as `stead reboot --image` would.
+/// Writes an image with a corrupt top layer to slot B and marks it for a trial boot, as `stead reboot --image` would.
 fn try_a_broken_image(disk: &File) {
     let (a, b) = (start(disk, Part::A), start(disk, Part::B));
-    // A squashfs says at byte 40 how long it is.
+    // A squashfs superblock stores the filesystem size at offset 40.
     let mut size = [0; 8];
     disk.read_exact_at(&mut size, a + 40).unwrap();
     let mut image = vec![0; u64::from_le_bytes(size) as usize];
@@ -130,31 +131,31 @@ fn a_disk_boots_and_falls_back_from_a_broken_image() {
     for to in [to, again.to_str().unwrap()] {
         w.ok(&["image", "disk", "base", "--output", to, "--spec", &spec, "--cmdline", WORDS]);
     }
-    // The same inputs give the same bytes.
+    // The image is reproducible.
     run("cmp", &[to, again.to_str().unwrap()]);
     fs::remove_file(&again).unwrap();
     let disk = File::options().read(true).write(true).open(&path).unwrap();
-    // As after `dd` to a larger disk.
+    // Simulate writing the image to a larger disk with `dd`.
     disk.set_len(disk.metadata().unwrap().len() + (512 << 20)).unwrap();
     try_a_broken_image(&disk);
 
     let mut by_uefi = Machine::boot(&w, "uefi", command(QEMU, &["-bios", UEFI]), &["-drive", &drive(&path)]);
     let said = by_uefi.ends();
     assert!(said.contains("is tried in slot b") && said.contains("is given up"), "{said}");
-    // The same disk, by a BIOS, and with the image that was well.
+    // The same disk now boots the good image, this time with a BIOS.
     let by_bios = Machine::boot(&w, "bios", command(QEMU, &[]), &["-drive", &drive(&path)]);
     by_bios.says("] running");
     let said = by_bios.text();
     assert!(said.contains("was blank and has been formatted") && !said.contains("is tried"), "{said}");
-    assert!(start(&disk, Part::Data) > start(&disk, Part::B), "the node has not taken the rest of the disk");
+    assert!(start(&disk, Part::Data) > start(&disk, Part::B), "the node did not create its data partition");
 }
 
-/// `stead serve`, until it is dropped.
+/// A running `stead serve`, killed on drop.
 struct Server {
     child: Child,
     port: u16,
     told: PathBuf,
-    /// Open as long as it writes.
+    /// Keeps the stderr pipe open while the server runs.
     _notes: BufReader<ChildStderr>,
 }
 
@@ -166,7 +167,7 @@ impl Server {
         let mut said = String::new();
         let port = loop {
             let from = said.len();
-            assert!(notes.read_line(&mut said).unwrap() > 0, "it ended: {said}");
+            assert!(notes.read_line(&mut said).unwrap() > 0, "the server exited: {said}");
             let address = said[from..].split_once("http://").and_then(|(_, rest)| rest.split_once('/'));
             if let Some((address, _)) = address {
                 break address.rsplit_once(':').unwrap().1.parse().unwrap();
@@ -180,7 +181,7 @@ impl Server {
         told.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
-    /// A connection from this address of the loopback.
+    /// Connects to the server from the given loopback address.
     fn connect(&self, from: Ipv4Addr) -> TcpStream {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
         let stream = runtime.block_on(async {
@@ -232,21 +233,22 @@ fn a_machine_gets_image_and_spec_over_the_network() {
         "--json",
     ];
     let server = Server::start(&w, w.command(&serve));
-    assert!(server.get("/machine/52-54-00-00-00-02").contains("is not known here"));
+    assert!(server.get("/machine/52-54-00-00-00-02").contains("unknown machine"));
     assert!(w.stead(&serve).stderr.contains("another `stead serve`"));
-    // As many connections as the server has room for: it keeps few of them, and serves the others.
+    // One client opens as many connections as the server's total limit. The per-client limit keeps the server available
+    // to others.
     let idle: Vec<TcpStream> = (0..512).map(|_| server.connect(Ipv4Addr::new(127, 0, 0, 2))).collect();
     assert!(server.get("/boot.ipxe").contains("#!ipxe"));
     drop(idle);
 
-    // Somebody's disk, on which nothing may be written: it has holes, which would show it.
+    // A disk with existing data must not be written to. It is sparse, so any write would change its block count.
     let path = w.state.join("disk.raw");
     fs::write(&path, "my data\n").unwrap();
     let disk = File::options().read(true).write(true).open(&path).unwrap();
     disk.set_len(1 << 30).unwrap();
     disk.sync_all().unwrap();
     let blocks = disk.metadata().unwrap().blocks();
-    // QEMU's network card has iPXE in its ROM; 10.0.2.2 is this host.
+    // QEMU's NIC has iPXE in its ROM, and 10.0.2.2 is the host.
     let network = format!("user,id=n,bootfile=http://10.0.2.2:{}/boot.ipxe", server.port);
     let machine = Machine::boot(
         &w,
@@ -350,8 +352,8 @@ fn a_refused_server_changes_nothing() {
         ("machine: {cpus: 2}", &[][..], "machine.cpus: is not supported on bare metal"),
         ("", &["--cmdline", "quiet\nshell"], "kernel arguments"),
         ("", &["--cmdline", "ip=${ip}"], "iPXE would interpret"),
-        ("", &["--tftp", "--proxy-dhcp", ""], "is not an interface name"),
-        ("", &["--again", "52:54:00:00:00:09"], "is not the address of a machine"),
+        ("", &["--tftp", "--proxy-dhcp", ""], "is not a valid interface name"),
+        ("", &["--again", "52:54:00:00:00:09"], "no machine has the MAC address"),
     ] {
         let refused = serve(&rack(more), options);
         assert!(refused.code == 2 && refused.stderr.contains(says), "{refused:?}");
@@ -370,12 +372,12 @@ fn a_refused_server_changes_nothing() {
     assert!(second.stderr.contains("another `stead serve`"), "{second:?}");
     assert!(fs::read(&spec).unwrap() == before, "the second server replaced the node's spec");
 
-    // A rack that is already served keeps booting with a key that has no effect.
+    // An existing rack only gets a warning for an unsupported key.
     drop(server);
     let file = rack("machine: {cpus: 2, kernel_arguments: [quiet], disks: [{name: WD-1, size: 1GiB}]}");
     drop(Server::start(&w, w.command(&["serve", &file, "--listen", "127.0.0.1:0"])));
 
-    // Boot media get the same arguments, from the file beside the spec.
+    // Boot media get the same arguments from the file next to the spec.
     let pxe = w.state.join("pxe");
     let image =
         ["image", "pxe", "base", "-o", pxe.to_str().unwrap(), "--spec", spec.to_str().unwrap(), "--cmdline"];
@@ -384,7 +386,7 @@ fn a_refused_server_changes_nothing() {
     assert!(fs::read_to_string(pxe.join("boot.ipxe")).unwrap().contains(arguments));
 }
 
-/// The namespace's gateway does not exist. The kernel adds a neighbour entry for it with the first packet to be routed.
+/// The gateway does not exist. A neighbour entry for it shows that a packet was routed through it.
 #[test]
 fn nodes_are_not_dialled_through_the_default_route() {
     let test = "nodes_are_not_dialled_through_the_default_route";
@@ -423,7 +425,7 @@ fn nodes_are_not_dialled_through_the_default_route() {
     }
     assert!(dials(&exec, "10.98.0.0/24"));
 
-    // A remote whose first address the user named, and whose second address the cluster listed.
+    // A remote whose first address came from the user and whose second came from the cluster.
     let operator = fs::read(w.state.join("metal/clusters/t-route/pki/operator.json")).unwrap();
     let operator: Value = serde_json::from_slice(&operator).unwrap();
     fs::create_dir_all(w.state.join("fleet/remotes")).unwrap();
@@ -440,13 +442,13 @@ fn nodes_are_not_dialled_through_the_default_route() {
     remote("127.0.0.1:8443");
     assert!(!dials(&plan, ""));
     remote("10.98.0.2:8443");
-    assert!(dials(&plan, ""), "a routed cluster keeps its failover");
+    assert!(dials(&plan, ""), "failover must keep working for a routed cluster");
 
     ip(&format!("-n {} route add 10.98.0.0/24 via 10.99.0.254", host.0));
     assert!(dials(&exec, ""));
 }
 
-/// A network of its own, with a DHCP server that sends machines to `stead serve`.
+/// An isolated network with a DHCP server that points machines at `stead serve`.
 struct Lan {
     name: &'static str,
     dhcp: Child,
@@ -459,7 +461,7 @@ impl Lan {
         Self::with(name, &[&format!("--dhcp-boot=http://{}/boot.ipxe", Self::SERVER)])
     }
 
-    /// One whose DHCP server has these options instead.
+    /// Creates a network whose DHCP server has these options instead.
     fn with(name: &'static str, options: &[&str]) -> Self {
         ip(&format!("netns add {name}"));
         ip(&format!("-n {name} link set lo up"));
@@ -478,7 +480,7 @@ impl Lan {
         Self { name, dhcp: dhcp.spawn().unwrap() }
     }
 
-    /// A machine with this disk.
+    /// Boots a machine on this network with the given disk.
     fn machine(&self, w: &World, n: u32, disk: &Path, more: &[&str]) -> Machine {
         let tap = format!("tap{n}");
         run("ip", &["-n", self.name, "tuntap", "add", &tap, "mode", "tap"]);
@@ -498,12 +500,12 @@ impl Drop for Lan {
     }
 }
 
-/// A program in a network namespace.
+/// Returns a command that runs in a network namespace.
 fn within(namespace: &str, program: &str) -> Command {
     command("ip", &["netns", "exec", namespace, program])
 }
 
-/// `stead` there.
+/// Returns a `stead` command that runs in a network namespace.
 fn stead_within(w: &World, namespace: &str, arguments: &[&str]) -> Command {
     let mut stead = within(namespace, env!("CARGO_BIN_EXE_stead"));
     stead.arg("--state-dir").arg(&w.state).args(arguments);
@@ -532,11 +534,11 @@ fn machines_of_a_rack_become_a_cluster() {
     let _machines = [1, 2].map(|n| {
         let disk = w.state.join(format!("disk{n}.raw"));
         File::create(&disk).unwrap().set_len(8 << 30).unwrap();
-        // The last amount of memory counts.
+        // The last `-m` option wins.
         lan.machine(&w, n, &disk, &["-boot", "n", "-m", "2048"])
     });
     let members = ["exec", "-T", "t-rack", "two", "--", "incus", "cluster", "list", "-f", "csv", "-c", "ns"];
-    wait::within(wait::EMULATED * 3, "both are members", || {
+    wait::within(wait::EMULATED * 3, "both machines are members", || {
         let listed = stead_within(&w, lan.name, &members).output().unwrap();
         String::from_utf8_lossy(&listed.stdout).to_uppercase().matches("ONLINE").count() == 2
     });
@@ -566,7 +568,7 @@ fn a_new_image_stays_unless_its_kernel_panics() {
          nodes: [{name: one, mac: '52:54:00:00:00:01'}]\n",
     );
     let lan = Lan::new("t-disk");
-    // It makes the node's spec. The machine does without it.
+    // Run the server only to generate the node's spec. The machine boots from disk.
     drop(Server::start(&w, stead_within(&w, lan.name, &["serve", &file, "--listen", Lan::SERVER])));
     let spec = w.state.join("metal/clusters/t-disk/nodes/one/spec/node.json");
     let disk = w.state.join("disk.raw");
@@ -574,17 +576,17 @@ fn a_new_image_stays_unless_its_kernel_panics() {
     w.ok(&["image", "disk", "base", "--output", to, "--spec", spec, "--cmdline", WORDS]);
     let _machine = lan.machine(&w, 1, &disk, &["-action", "reboot=reset"]);
     let stead = |arguments: &[&str]| said(stead_within(&w, lan.name, arguments).output().unwrap());
-    wait::within(wait::EMULATED, "the agent answers", || {
+    wait::within(wait::EMULATED, "the agent responds", || {
         stead(&["exec", "-T", "t-disk", "one", "--", "true"]).code == 0
     });
     let stays = stead(&["reboot", "t-disk", "one", "--image", "test-new"]);
     assert_eq!(stays.code, 0, "{stays:?}");
     let given_up = stead(&["reboot", "t-disk", "one", "--image", "test-panics"]);
-    assert!(given_up.code == 1 && given_up.stderr.contains("runs test-new again"), "{given_up:?}");
+    assert!(given_up.code == 1 && given_up.stderr.contains("rolled back to test-new"), "{given_up:?}");
     w.ok(&["image", "rm", "test-new", "test-panics"]);
 }
 
-/// The spec of a node that has nothing to do.
+/// The spec of a node without services.
 const IDLE: &str = r#"{"schema":1,"cluster":"c","name":"n1"}"#;
 
 #[test]
@@ -603,7 +605,7 @@ fn a_cd_boots_by_bios_and_as_a_stick_by_uefi() {
         for to in &both {
             w.ok(&["image", kind, "base", "--output", to, "--spec", &spec, "--cmdline", WORDS]);
         }
-        // The same inputs give the same bytes.
+        // The images are reproducible.
         run("diff", &["-r", &both[0], &both[1]]);
         both[0].clone()
     };
@@ -623,7 +625,7 @@ fn a_cd_boots_by_bios_and_as_a_stick_by_uefi() {
     .says("] running");
 }
 
-/// The network's DHCP server is another host, and knows nothing of booting.
+/// The network's DHCP server runs on another host and has no boot options.
 #[test]
 fn firmware_finds_its_server_by_proxy_dhcp_and_tftp() {
     let test = "firmware_finds_its_server_by_proxy_dhcp_and_tftp";
@@ -653,7 +655,7 @@ fn firmware_finds_its_server_by_proxy_dhcp_and_tftp() {
     let server = Server::start(&w, stead_within(&w, host.0, &serve));
     let disk = w.state.join("disk.raw");
     File::create(&disk).unwrap().set_len(1 << 30).unwrap();
-    // Without the card's ROM, which is iPXE already: the firmware's own PXE loads that.
+    // Remove the NIC's iPXE ROM, so that the firmware's own PXE has to load iPXE.
     let plain = ["-bios", UEFI, "-global", "virtio-net-pci.romfile=", "-device", "virtio-rng-pci"];
     lan.machine(&w, 1, &disk, &plain).says("] running");
     let stranger = lan.machine(&w, 2, &disk, &["-boot", "n,strict=on", "-machine", "graphics=off"]);
@@ -663,7 +665,7 @@ fn firmware_finds_its_server_by_proxy_dhcp_and_tftp() {
     assert!(booted("52:54:00:00:00:01") && !booted("52:54:00:00:00:02"), "{events:?}");
 }
 
-/// Another host on a network: the name of its namespace.
+/// Another host on a network, as a network namespace.
 struct Host(&'static str);
 
 impl Host {

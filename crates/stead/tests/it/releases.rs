@@ -1,4 +1,4 @@
-//! Upgrades: a running Incus cluster of each released commit is operated, and then upgraded, by this build.
+//! Upgrade tests: this build operates and then upgrades a running Incus cluster created by each release.
 
 mod build;
 
@@ -56,7 +56,7 @@ fn the_demo_cluster_is_upgraded() {
     });
 }
 
-/// Starts a cluster from `yaml`, which has no name, with each release in turn, and runs `check` on it.
+/// For each release, starts a cluster from `yaml` (which has no `name`) and runs `check` on it.
 fn for_each_release(test: &str, shape: &str, yaml: &str, check: impl Fn(&OldCluster, &mut Parts)) {
     if lacks_time(test) || lacks_programs(test, &["incus"]) {
         return;
@@ -75,7 +75,7 @@ fn for_each_release(test: &str, shape: &str, yaml: &str, check: impl Fn(&OldClus
     parts.end();
 }
 
-/// A cluster that a release has started, with the instance `c1` on `node2`.
+/// A cluster started by an earlier release, with the instance `c1` on `node2`.
 struct OldCluster {
     world: World,
     release: Release,
@@ -124,7 +124,7 @@ impl OldCluster {
         format!("{}: {what}", self.name)
     }
 
-    /// Runs the release's `stead`, which must succeed.
+    /// Runs the release's `stead` and asserts that it succeeds.
     #[track_caller]
     fn old(&self, args: &[&str]) -> String {
         succeed(Command::new(self.release.stead()).arg("--state-dir").arg(&self.world.state).args(args))
@@ -145,15 +145,15 @@ impl OldCluster {
         nodes.map(|node| node["agent"]["boot_id"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Checks that all members are online, and that the instance runs and has its file.
+    /// Asserts that all members are online, and that the instance is running and has its file.
     #[track_caller]
     fn assert_healthy(&self) {
-        eventually("all members are online and the instance runs", || {
+        eventually("all members are online and the instance is running", || {
             let status = self.world.status(&self.name);
             status["nodes"].as_array().unwrap().iter().all(|node| node["engine"]["state"] == "online")
                 && status["instances"][0]["state"] == "Running"
         });
-        // An engine refuses commands until it has started all its instances.
+        // The engine rejects commands until it has started all its instances.
         let client = |args: &[&str]| self.world.client(&self.name, args).unwrap();
         eventually("the engine runs commands", || client(&["exec", "c1", "--", "true"]).code == 0);
         let read = client(&["exec", "c1", "--", "cat", "/root/file"]);
@@ -185,7 +185,7 @@ impl OldCluster {
         self.assert_healthy();
     }
 
-    /// Adds a member, and removes it while it has the instance.
+    /// Adds a member, moves the instance to it, and removes the member again.
     fn scale(&self) {
         let (world, name) = (&self.world, self.name.as_str());
         world.ok(&["scale", name, "3"]);
@@ -215,7 +215,7 @@ impl OldCluster {
     }
 }
 
-/// Adds the image `incus-node` of one store to another, replacing an image of that name as `stead image build` does.
+/// Copies the `incus-node` image between stores, replacing an existing one as `stead image build` does.
 fn copy_image(from: &Path, to: &Path) {
     let blob = |store: &Path, hex: &str| store.join("blobs/sha256").join(hex);
     for directory in ["images", "blobs/sha256"] {

@@ -9,14 +9,14 @@ use std::path::PathBuf;
 use stead_cluster::backup;
 use stead_model::ClusterName;
 
-/// Save all objects and keys of a cluster in a file.
+/// Back up a cluster's objects and keys to a file.
 ///
-/// Whoever has the file can read every Secret of the cluster. Volumes and container images are not in it.
+/// The file gives access to every Secret in the cluster. It does not include volumes or container images.
 #[derive(Debug, Args)]
 pub struct Backup {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// The new file.
+    /// The backup file to create.
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
 }
@@ -27,7 +27,7 @@ impl Run for Backup {
         let bytes = app.wait(async { Ok(backup::save(&app.host, &self.cluster, &file).await?) })?;
         let mib = bytes as f64 / f64::from(1 << 20);
         app.output.print(format!(
-            "{}: a backup of cluster {}, {mib:.1} MiB\n",
+            "{}: saved a backup of cluster {} ({mib:.1} MiB)\n",
             file.display(),
             self.cluster
         ))?;

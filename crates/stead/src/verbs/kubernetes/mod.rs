@@ -1,4 +1,4 @@
-//! `stead kubernetes`: what only clusters of Kubernetes have; a file each verb.
+//! `stead kubernetes`: commands that only apply to Kubernetes clusters.
 
 mod backup;
 mod restore;
@@ -9,7 +9,7 @@ use crate::{
 };
 use clap::Args;
 
-/// Back a Kubernetes cluster up, or return it to a backup.
+/// Back up and restore a Kubernetes cluster.
 #[derive(Debug, Args)]
 pub struct Kubernetes {
     #[command(subcommand)]

@@ -11,15 +11,15 @@ use std::path::PathBuf;
 use stead_cluster::backup;
 use stead_model::ClusterName;
 
-/// Return a running cluster to a backup: all that was changed since is gone.
+/// Restore a running cluster from a backup, discarding all later changes.
 ///
-/// The backup may be of another cluster, for example of one that is lost. One control plane begins with it, and the other
-/// nodes join that one anew.
+/// The backup may come from a different cluster, such as one that was lost. One control plane is restored from it, and
+/// the other nodes then rejoin.
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// A file that `stead kubernetes backup` wrote.
+    /// A file written by `stead kubernetes backup`.
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
     /// Print JSON.
@@ -36,7 +36,7 @@ impl Run for Restore {
                 result = backup::restore(&app.host, &self.cluster, &file, &events) => result.map_err(Error::from),
                 interrupted = progress::interrupted() => {
                     interrupted?;
-                    Err(Error::interrupted("interrupted: the same command again begins anew"))
+                    Err(Error::interrupted("interrupted; rerun the command to restart the restore"))
                 }
             };
             display.end(events).await;

@@ -10,20 +10,20 @@ use clap::Args;
 use stead_cluster::lab::Lab;
 use stead_model::ClusterName;
 
-/// Give a link faults, until `stead net heal`.
+/// Inject faults into a link until `stead net heal`.
 ///
-/// Both directions change, so a delay of 20ms adds 40ms to a round trip. The output says what carries the link meanwhile: this host's
-/// kernel, or stead itself where the kernel cannot apply these faults.
+/// Faults apply in both directions, so a delay of 20ms adds 40ms to a round trip. The output shows whether the host
+/// kernel applies them, or Stead's userspace fallback.
 ///
 /// Example: stead net fault lab router1:eth2 --delay 20ms --loss 1%
 #[derive(Debug, Args)]
 #[command(override_usage = "stead net fault [OPTIONS] <CLUSTER> <LINK> <FAULTS>")]
 pub struct Fault {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// The link: its name, or `NODE:INTERFACE`, `NODE:NETWORK`.
+    /// Link name, `NODE:INTERFACE` or `NODE:NETWORK`.
     link: String,
-    /// Only affect frames that the node sends; on a link, its first node.
+    /// Only affect frames that the node sends. For a named link, that is its first node.
     #[arg(long)]
     one_way: bool,
     #[command(flatten)]

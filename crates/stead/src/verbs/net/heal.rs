@@ -9,12 +9,12 @@ use clap::Args;
 use stead_cluster::lab::Lab;
 use stead_model::ClusterName;
 
-/// End the faults of a link, or all faults of a cluster and their timeline.
+/// Clear the faults of one link, or all of a cluster's faults and their timeline.
 #[derive(Debug, Args)]
 pub struct Heal {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// The link [default: all].
+    /// The link to heal [default: all].
     link: Option<String>,
 }
 
@@ -22,7 +22,7 @@ impl Run for Heal {
     fn run(self, app: &App) -> Result<Exit> {
         let lab = Lab::open(&app.host, &self.cluster)?;
         let state = app.wait(async { Ok(lab.heal(self.link.as_deref()).await?) })?;
-        // Faults of other links remain.
+        // Show the faults that remain on other links.
         show(app, &state.wires)
     }
 }

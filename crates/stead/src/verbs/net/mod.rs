@@ -1,4 +1,4 @@
-//! `stead net`: one file for each verb.
+//! `stead net`: commands for the links between a cluster's nodes.
 
 mod fault;
 mod heal;
@@ -14,9 +14,10 @@ use crate::{
 use clap::Args;
 use stead_machine::network::faults::{WireFaults, WireState};
 
-/// Links between a cluster's nodes: paths of packets, traffic and faults.
+/// Trace packets, show traffic and inject faults on a cluster's links.
 ///
-/// A link is named as in the cluster file (`r1-r2`), or by a node and its interface or network (`node1:eth1`, `node1:lan`).
+/// Refer to a link by its name in the cluster file (`r1-r2`), or by a node and its interface or network (`node1:eth1`,
+/// `node1:lan`).
 #[derive(Debug, Args)]
 pub struct Net {
     #[command(subcommand)]
@@ -37,7 +38,7 @@ impl Run for Net {
     }
 }
 
-/// Faults of a link as text, by direction if they differ.
+/// Formats a link's faults, per direction if the directions differ.
 pub fn faults(of: &WireFaults) -> String {
     match (of.from.is_none(), of.to.is_none()) {
         _ if of.from == of.to => of.from.to_string(),
@@ -47,7 +48,7 @@ pub fn faults(of: &WireFaults) -> String {
     }
 }
 
-/// Prints links with their faults and carriers. Fails if faults could not be applied.
+/// Prints links with their faults and what applies them. Fails if a fault could not be applied.
 fn show(app: &App, wires: &[WireState]) -> Result<Exit> {
     let row = |wire: &WireState| vec![wire.wire.name.clone(), faults(&wire.faults), wire.by.to_string()];
     let rows: Vec<Vec<String>> = wires.iter().map(row).collect();

@@ -9,10 +9,10 @@ use clap::Args;
 use stead_cluster::lab;
 use stead_model::ClusterName;
 
-/// Start the timeline of the cluster file's faults again. `stead up` starts it first.
+/// Replay the fault timeline from the cluster file, which `stead up` first started.
 #[derive(Debug, Args)]
 pub struct Play {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
 }
 

@@ -10,10 +10,10 @@ use clap::Args;
 use stead_cluster::lab::{self, Lab};
 use stead_model::ClusterName;
 
-/// Show the links of a cluster with their traffic and faults.
+/// Show the traffic and faults on a cluster's links.
 #[derive(Debug, Args)]
 pub struct Status {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
     /// Print JSON.
     #[arg(long)]

@@ -9,24 +9,24 @@ use std::time::Duration;
 use stead_cluster::lab::{self, Way};
 use stead_model::{ClusterName, faults::parse_time};
 
-/// Show the path of a packet from one node to another, and the way back if it differs.
+/// Trace a packet from one node to another, and show the return path if it differs.
 ///
-/// Sends a real packet and follows it on every link. `--connections` sends several, from different ports, and counts them by path.
-/// Fails if a packet is lost.
+/// Sends a real packet and follows it across every link. With `--connections`, sends several from different ports and
+/// counts them per path. Exits with 1 if a packet is lost.
 ///
 /// Example: stead net trace diamond node1 tester1 --connections 16
 #[derive(Debug, Args)]
 pub struct Trace {
-    /// The cluster.
+    /// Cluster name.
     cluster: ClusterName,
-    /// The node that sends.
+    /// Source node.
     from: String,
     /// Destination: a node, `NODE:NETWORK` or an address.
     to: String,
-    /// Number of packets, each from another port.
+    /// Number of packets to send, each from a different port.
     #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     connections: u32,
-    /// Time without packets after which the missing ones count as lost.
+    /// How long to wait for more packets before counting the missing ones as lost.
     #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse_time)]
     wait: u64,
     /// Print JSON.

@@ -1,4 +1,4 @@
-//! Input files and options: limits, encodings, text that stays text, and options without effect.
+//! Tests of input handling: size limits, encodings, escaping of untrusted text, and options that have no effect.
 
 use super::{Place, Said};
 use serde_json::Value;
@@ -12,7 +12,7 @@ use std::{
 const CLUSTER: &str = "name: a\nimage: base\nnodes: 2\nengine: incus\n";
 const CONTAINER: &str = "name: a\nkind: container\nbase: scratch\n";
 
-/// Commands that read the configuration file named after them.
+/// Commands that take a configuration file as their next argument.
 const READERS: [&[&str]; 9] = [
     &["up", "--dry-run"],
     &["graph"],
@@ -35,7 +35,7 @@ fn assert_bad_input(said: &Said, cause: &str) {
     );
 }
 
-/// Runs the program in a process of its own, for its environment and standard input.
+/// Runs the binary as a separate process, for tests that need a real environment and stdin.
 fn process(place: &Place, args: &[&str], stdin: &[u8]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
     command.args(args).current_dir(place.path("cwd"));
@@ -77,7 +77,7 @@ fn deep_nesting_alias_bombs_and_long_values_get_short_errors() {
         for reader in READERS {
             let said = place.run(&[reader, &["f.yaml"]].concat());
             assert!(said.stderr.len() < 4000, "{reader:?}: {} bytes", said.stderr.len());
-            // The importers list unknown keys as left out.
+            // The importers only warn about unknown keys.
             assert!(said.code == 2 || reader[1].starts_with("import"), "{reader:?}: {}", said.stderr);
         }
     }

@@ -1,4 +1,4 @@
-//! Kills at random moments.
+//! Helpers for killing commands at random moments.
 
 use super::World;
 use std::{
@@ -7,7 +7,7 @@ use std::{
 };
 use stead_testkit::host::has_time;
 
-/// A small generator (xorshift64*), so that a failure can be reproduced by its seed.
+/// A small seeded generator (xorshift64*), so that failures are reproducible.
 pub struct Random(u64);
 
 impl Random {
@@ -18,11 +18,11 @@ impl Random {
         println!("seed: STEAD_TEST_SEED={seed}");
         Self(seed)
     }
-    /// A fixed sequence, for tests that must run the same cases every time. `seed` must not be 0.
+    /// Creates a fixed sequence, for tests that must run the same cases every time. `seed` must not be 0.
     pub fn seeded(seed: u64) -> Self {
         Self(seed)
     }
-    /// Below `n`.
+    /// Returns a number in `0..n`.
     pub fn below(&mut self, n: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -31,7 +31,7 @@ impl Random {
     }
 }
 
-/// Starts the command and kills it after this time, unless it has ended.
+/// Starts a command and kills it after the given time. Returns false if it had already exited.
 pub fn killed(w: &World, args: &[&str], after: Duration) -> bool {
     let mut child = w.command(args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let deadline = Instant::now() + after;
@@ -46,7 +46,7 @@ pub fn killed(w: &World, args: &[&str], after: Duration) -> bool {
     true
 }
 
-/// Number of repetitions: `few` in CI, `many` on request (`make faults`).
+/// Returns the number of repetitions: `few` in CI, and `many` in the long run.
 pub fn often(few: u32, many: u32) -> u32 {
     if has_time() { many } else { few }
 }

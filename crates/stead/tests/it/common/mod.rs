@@ -1,4 +1,5 @@
-//! Clusters for tests: made by the real command line in their own state directory, and always taken down at the end.
+//! The test fixture for real clusters. Each test runs the real binary in its own state directory, and its clusters are
+//! always torn down.
 
 pub mod faults;
 
@@ -15,19 +16,19 @@ use stead_os::command::find_own;
 use stead_testkit::host::{assert_gone, lacks_root_or_programs, skipped, traces_of};
 pub use stead_testkit::wait::eventually;
 
-/// The store of `make images`, unless STEAD_TEST_STORE names another.
+/// The image store that `make images` fills. `STEAD_TEST_STORE` overrides it.
 const STORE: &str = "/var/lib/stead/images";
-/// Directory of the tests' clusters, so that the check for leftovers sees those of failed tests.
+/// Parent of the tests' state directories. It is fixed so that the leftover check finds the clusters of failed tests.
 const TESTS: &str = "/var/lib/stead/tests";
 
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
-/// A private state directory, with the images of the host's store.
+/// A private state directory that shares the host's image store.
 pub struct World {
     pub state: PathBuf,
 }
 
-/// The output of one command.
+/// The exit code and output of a command.
 #[derive(Debug)]
 pub struct Said {
     pub code: i32,
@@ -36,7 +37,7 @@ pub struct Said {
 }
 
 impl World {
-    /// `None`, after printing the reason, when clusters of `images` cannot run here.
+    /// Returns `None` and skips the test if clusters of `images` cannot run on this host.
     pub fn new(test: &str, images: &[&str]) -> Option<Self> {
         if lacks_root_or_programs(test, &[]) {
             return None;
@@ -63,12 +64,12 @@ impl World {
         command
     }
 
-    /// Runs `stead` to its end.
+    /// Runs `stead` and waits for it to exit.
     pub fn stead(&self, args: &[&str]) -> Said {
         said(self.command(args).output().unwrap())
     }
 
-    /// Runs `stead`, which must succeed; its standard output.
+    /// Runs `stead`, asserts that it succeeds, and returns its stdout.
     #[track_caller]
     pub fn ok(&self, args: &[&str]) -> String {
         let said = self.stead(args);
@@ -88,7 +89,7 @@ impl World {
         serde_json::from_str(&self.ok(&["status", cluster, "--json"])).unwrap()
     }
 
-    /// Runs a command on a node, through its agent.
+    /// Runs a command on a node through its agent.
     #[track_caller]
     pub fn exec(&self, cluster: &str, node: &str, command: &[&str]) -> String {
         let mut args = vec!["exec", "-T", cluster, node, "--"];
@@ -96,7 +97,7 @@ impl World {
         self.ok(&args)
     }
 
-    /// The stock client, configured by `stead env`. `None` when it is not installed.
+    /// Runs `incus` or `lxc` with the environment from `stead env`. Returns `None` if the client is not installed.
     pub fn client(&self, cluster: &str, args: &[&str]) -> Option<Said> {
         let env = self.ok(&["env", cluster]);
         let (name, dir) = env.trim().strip_prefix("export ").unwrap().split_once('=').unwrap();
@@ -106,7 +107,7 @@ impl World {
         command.output().ok().map(said)
     }
 
-    /// Everything of this world on the host: processes, mounts, loop devices, and objects with a cluster's name.
+    /// Lists what the cluster has left on the host: processes, mounts, loop devices, and objects named after it.
     pub fn leftovers(&self, cluster: &str) -> BTreeSet<String> {
         let state = self.state.join("clusters").join(cluster);
         let state = state.to_str().unwrap();
@@ -123,12 +124,12 @@ impl World {
             _ => text.contains(state),
         });
         if Path::new("/run/stead/clusters").join(cluster).exists() {
-            found.insert(format!("claim of the name {cluster}"));
+            found.insert(format!("name claim for {cluster}"));
         }
         found
     }
 
-    /// Prints everything known about a cluster after a failure.
+    /// Prints a cluster's status and logs, for debugging a failure.
     pub fn tell_about(&self, cluster: &str) {
         let end = |title: String, text: &str| {
             let lines: Vec<&str> = text.lines().collect();
@@ -158,8 +159,8 @@ impl World {
         self.nothing_left(cluster);
     }
 
-    /// Takes every cluster and machine down; the errors. One that cannot be taken down keeps its files, without which its supervisors
-    /// could not be found any more.
+    /// Removes all clusters and machines and returns any errors. On error the state directory is kept, because it is
+    /// the only way to find the supervisors.
     fn end(&self, tell: bool) -> Vec<String> {
         let mut stays = Vec::new();
         for cluster in fs::read_dir(self.state.join("clusters")).into_iter().flatten().flatten() {
@@ -172,7 +173,7 @@ impl World {
             }
             let said = self.stead(&["down", &name]);
             if said.code != 0 {
-                stays.push(format!("cluster {name} cannot be taken down: {}", said.stderr));
+                stays.push(format!("cannot take down cluster {name}: {}", said.stderr));
             }
         }
         let machines: Value =
@@ -182,9 +183,9 @@ impl World {
                 println!("--- machine {name}\n{}", self.stead(&["machine", "console", name]).stdout);
             }
             let said = self.stead(&["machine", "rm", "--force", name]);
-            // One whose command has just ended removes itself.
-            if said.code != 0 && !said.stderr.contains("there is no machine") {
-                stays.push(format!("machine {name} cannot be removed: {}", said.stderr));
+            // A machine whose command has just exited removes itself.
+            if said.code != 0 && !said.stderr.contains("not found") {
+                stays.push(format!("cannot remove machine {name}: {}", said.stderr));
             }
         }
         if stays.is_empty() {
@@ -193,7 +194,7 @@ impl World {
         stays
     }
 
-    /// Checks that nothing of the cluster is left on the host.
+    /// Asserts that the cluster has left nothing on the host.
     #[track_caller]
     pub fn nothing_left(&self, cluster: &str) {
         assert_gone(|| self.leftovers(cluster));
@@ -206,13 +207,14 @@ impl Drop for World {
         if stays.is_empty() {
             return;
         }
-        let stays = format!("{}\nits files are kept in {}", stays.join("\n"), self.state.display());
-        // A panic within a panic would end the whole test program.
+        let stays = format!("{}\nthe state directory was kept: {}", stays.join("\n"), self.state.display());
+        // A second panic would abort the whole test binary.
         if std::thread::panicking() { println!("{stays}") } else { panic!("{stays}") }
     }
 }
 
-/// Ends the worlds of tests that were killed, as for taking too long: their machines would slow down all that follow.
+/// Tears down the clusters of tests that were killed, for example by a timeout. Their machines would slow down all
+/// later tests.
 fn sweep() {
     for world in fs::read_dir(TESTS).into_iter().flatten().flatten() {
         let name = world.file_name().into_string().unwrap_or_default();
@@ -220,16 +222,17 @@ fn sweep() {
         if test.is_none_or(|pid| Path::new("/proc").join(pid.to_string()).exists()) {
             continue;
         }
-        // Another test may be doing this already.
+        // Another test may already be cleaning up this directory.
         let Ok(lock) = fs::File::open(world.path()) else { continue };
         if lock.try_lock().is_ok() {
             let world = ManuallyDrop::new(World { state: world.path() });
-            println!("{name} was left by a test that was killed: {:?}", world.end(true));
+            println!("cleaned up {name}, left by a killed test: {:?}", world.end(true));
         }
     }
 }
 
-/// This host's helm, or else the one that charts/helm/go.mod names, compiled once. `None`, after printing the reason, without either.
+/// Returns the host's helm, or builds the version pinned in charts/helm/go.mod once. Returns `None` and skips the test
+/// if neither is possible.
 pub fn helm(test: &str) -> Option<PathBuf> {
     if let Some(helm) = find_own("helm") {
         return Some(helm);
@@ -239,11 +242,11 @@ pub fn helm(test: &str) -> Option<PathBuf> {
         return None;
     };
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    // Tests are processes of their own: one compiles, the others wait.
+    // Each test is a separate process, so one builds while the others wait.
     let lock = fs::File::create(folder.join("helm.lock")).unwrap();
     lock.lock().unwrap();
     let helm = folder.join("helm");
-    // With the flags of the images' programs, from which most packages are compiled already.
+    // Use the same flags as the image builds, so that most packages come from Go's build cache.
     let mut build = Command::new(go);
     build.args(["build", "-mod=readonly", "-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false"]);
     build.args(["-tags=grpcnotrace", "-ldflags=-s -w", "-o"]).arg(&helm).arg("helm.sh/helm/v4/cmd/helm");

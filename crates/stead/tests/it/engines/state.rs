@@ -1,11 +1,11 @@
-//! Nodes with a storage disk and no data disk, as in examples/demo.yaml, keep their instances.
+//! Checks that nodes with a storage disk but no data disk, as in examples/demo.yaml, keep their instances.
 
 use crate::common::{World, eventually};
 use serde_json::Value;
 use std::{fs, process::Stdio};
 use stead_testkit::host::lacks_time;
 
-/// Two nodes, and the container `c1` on node2 with a file in it.
+/// A two-node cluster with a container `c1` on node2 that holds a test file.
 struct Lab {
     w: World,
     name: &'static str,
@@ -51,14 +51,15 @@ impl Lab {
     fn is_intact(&self, after: &str) {
         let read =
             ["exec", "-T", self.name, "node1", "--", self.client, "exec", "c1", "--", "cat", "/root/file"];
-        eventually(&format!("c1 runs with its file after {after}"), || {
+        eventually(&format!("c1 is running with its file after {after}"), || {
             self.w.stead(&read).stdout == "kept\n"
         });
         assert_eq!(self.run("config get c1 user.note"), "mine\n", "{after}");
         assert!(self.run("storage volume show default extra --target node2").contains("location: node2"));
     }
 
-    /// Restarts nodes without their automatic data disk, as earlier releases ran them. They lose the engine's state.
+    /// Restarts nodes without their automatic data disk, as earlier releases ran them, so that they lose their engine
+    /// state.
     fn lose_state(&self, nodes: &[&str]) {
         self.w.ok(&[&["stop", "--kill", self.name], nodes].concat());
         for node in nodes {
@@ -79,7 +80,7 @@ impl Lab {
     fn survives_the_loss_of_the_database(&self) {
         self.lose_state(&["node1", "node2"]);
         self.up();
-        // Only the database knew for certain whether it was running.
+        // Whether c1 was running was only recorded in the lost database.
         self.w.stead(&["exec", "-T", self.name, "node1", "--", self.client, "start", "c1"]);
         self.is_intact("the loss of the whole database");
     }
@@ -158,7 +159,7 @@ fn faults_of_incus_nodes_lose_no_instance() {
     lab.is_intact("a rolling change");
     assert!(!lab.has_state_in_memory());
 
-    // The container ignores the request to shut down, so the node is stopping for as long as the timeout.
+    // The container ignores the shutdown signal, so the node stays in `stopping` until the timeout.
     lab.run("config set c1 raw.lxc=lxc.signal.halt=SIGWINCH boot.host_shutdown_timeout=15");
     lab.run("restart --force c1");
     let mut reboot = w.command(&["reboot", name, "node2"]).stdout(Stdio::null()).spawn().unwrap();

@@ -1,9 +1,10 @@
-//! Commands and flags. A line is `COMMAND`, `COMMAND --FLAG` or `COMMAND --FLAG=`, where `=` marks a flag that takes a value.
+//! Checks that no released command or flag disappears. Each line is `COMMAND`, `COMMAND --FLAG`, or `COMMAND --FLAG=`
+//! for a flag that takes a value.
 
 use std::collections::BTreeSet;
 use stead_testkit::released::{Recording, assert_only_grows};
 
-/// From the parser's definition, which includes hidden aliases.
+/// Collects commands and flags from the clap definition, including hidden aliases.
 fn defined(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
     all.insert(words.to_owned());
     for argument in command.get_arguments() {
@@ -23,7 +24,7 @@ fn defined(command: &clap::Command, words: &str, all: &mut BTreeSet<String>) {
     }
 }
 
-/// From the help of a released binary.
+/// Collects commands and flags from a released binary's help.
 fn documented(words: &str, all: &mut BTreeSet<String>) {
     all.insert(words.to_owned());
     let help = super::stead().args(words.split(' ').skip(1)).arg("--help").output().unwrap();
@@ -34,7 +35,7 @@ fn documented(words: &str, all: &mut BTreeSet<String>) {
         let value = if usage.contains('<') { "=" } else { "" };
         let names = usage.split([' ', ',', '[', '=']).filter(|word| word.starts_with('-'));
         let names = names.map(|flag| flag.trim_end_matches('.'));
-        // Every command has these.
+        // Skip the global flags, which every command repeats.
         let own = names.filter(|flag| {
             words == "stead" || !["-h", "--help", "-V", "--version", "--state-dir"].contains(flag)
         });

@@ -1,4 +1,5 @@
-//! The compatibility promises: what a release offered may only grow, and what it stored must open. See `releases/README.md`.
+//! Compatibility tests: released interfaces may only grow, and files stored by a release must still load. See
+//! `releases/README.md`.
 
 mod flags;
 mod output;
@@ -8,13 +9,13 @@ mod stored;
 use std::{path::PathBuf, process::Command};
 use stead_testkit::released::{self, Recording};
 
-/// The `stead` under test: this checkout's, or that of the release being recorded.
+/// Returns the `stead` under test: this checkout's, or that of the release being recorded.
 fn stead() -> Command {
     let recorded = Recording::requested().map(|release| release.checkout.join("build/stead"));
     Command::new(recorded.unwrap_or_else(|| env!("CARGO_BIN_EXE_stead").into()))
 }
 
-/// The source tree of [`stead`].
+/// Returns the source tree that [`stead`] was built from.
 fn checkout() -> PathBuf {
     Recording::requested().map_or_else(released::checkout, |release| release.checkout)
 }

@@ -1,6 +1,6 @@
-//! The JSON that commands print for a real Incus cluster. A line is `COMMAND: PATH TYPE`.
+//! Checks the JSON keys that commands print for a real Incus cluster. Each line is `COMMAND: PATH TYPE`.
 //!
-//! While a release is recorded, the same run saves the documents that it stores as fixtures.
+//! When a release is being recorded, the same run also saves its state files as fixtures.
 
 use crate::common::{Said, World, said};
 use serde_json::Value;
@@ -44,7 +44,7 @@ struct Scenario {
 }
 
 impl Scenario {
-    /// Runs a command, given as words, in the state directory.
+    /// Runs a space-separated command line in the state directory.
     fn run(&self, words: &str) -> Said {
         let mut command = super::stead();
         command.arg("--state-dir").arg(&self.world.state).args(words.split(' '));
@@ -60,7 +60,7 @@ impl Scenario {
         said.stdout
     }
 
-    /// Notes the keys of all JSON that a command prints. A release that lacks the command prints none.
+    /// Records the keys of all JSON that a command prints. A release without the command prints none.
     fn json(&mut self, words: &str) {
         let said = self.run(words);
         let command = words.replace(&format!(" --cluster {CLUSTER}"), "").replace(" --json", "");
@@ -77,7 +77,7 @@ impl Scenario {
         self.run(&format!("exec -T {CLUSTER} node1 -- {command}"))
     }
 
-    /// Saves a stored document as a fixture, with the default state directory and without keys and certificates.
+    /// Saves a state file as a fixture, with default paths and without keys or certificates.
     fn keep(&self, name: &str, text: &str) {
         let Some(recording) = self.recording.as_ref().filter(|_| !text.trim().is_empty()) else { return };
         let store = fs::canonicalize(self.world.state.join("images")).unwrap();
@@ -124,7 +124,7 @@ impl Scenario {
         self.keep("channel.json", &self.on_node("incus config get user.stead.channel.tiny/stable").stdout);
     }
 
-    /// Registers the cluster as the remote `lab`, by the port that is published on this host.
+    /// Registers the cluster as the remote `lab`, through its published port.
     fn trust(&self) {
         let token = self.on_node("incus config trust add stead --quiet").stdout;
         fs::write(self.world.state.join("token"), token).unwrap();
@@ -136,7 +136,7 @@ impl Scenario {
         ));
     }
 
-    /// Two stopped containers on node1, which a rebalance spreads.
+    /// Creates two stopped containers on node1, which a rebalance will spread out.
     fn create_instances(&self) {
         let files = image::tiny(&self.world.state, "released").unwrap();
         let names = [&files.metadata, &files.rootfs].map(|path| path.file_name().unwrap().to_str().unwrap());

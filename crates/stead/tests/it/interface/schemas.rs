@@ -1,11 +1,11 @@
-//! Keys of input files and of the chart's values, and `user.stead.*` keys.
+//! Checks that no released key disappears from the input files, the chart's values or `user.stead.*`.
 
 use serde_json::Value;
 use std::{collections::BTreeSet, fs, path::Path};
 use stead_testkit::released::assert_only_grows;
 
-/// Adds a line for each key (`PATH`), each key that may be left out (`PATH optional`) and each fixed value (`PATH = VALUE`).
-/// `open` holds the references that are being followed, because types may be recursive.
+/// Adds a line for each key (`PATH`), each optional key (`PATH optional`) and each enum value (`PATH = VALUE`). `open`
+/// holds the references being followed, to stop at recursive types.
 fn walk<'s>(
     root: &'s Value,
     schema: &'s Value,
@@ -38,7 +38,7 @@ fn walk<'s>(
 }
 
 fn add_schema(name: &str, json: &[u8], all: &mut BTreeSet<String>) {
-    // A release may lack a format.
+    // Older releases do not have every format.
     let schema = serde_json::from_slice(json).unwrap_or_default();
     walk(&schema, &schema, name, &mut Vec::new(), all);
 }
@@ -54,7 +54,7 @@ fn keys_of_input_files_and_chart_values_only_grow() {
     assert_only_grows("schemas", &all);
 }
 
-/// The `user.stead.*` keys that constants in the source below `directory` define.
+/// Collects the `user.stead.*` keys defined as constants in the sources under `directory`.
 fn engine_keys(directory: &Path, all: &mut BTreeSet<String>) {
     for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
         if path.is_dir() && !path.ends_with("tests") {

@@ -1,6 +1,7 @@
-//! Documents that releases stored open without loss, and those of a newer release are refused and left unchanged.
+//! Checks that files stored by earlier releases load without loss, and that files from a newer release are rejected and
+//! left unchanged.
 //!
-//! Formats whose types are private are tested beside those types, with the same fixtures.
+//! Formats with private types are tested next to those types, using the same fixtures.
 
 use crate::common::{Said, said};
 use serde_json::Value;
@@ -70,7 +71,7 @@ fn run(state: &Path, arguments: &[&str]) -> Said {
     said(super::stead().arg("--state-dir").arg(state).args(arguments).stdin(Stdio::null()).output().unwrap())
 }
 
-/// The content of all files below a directory, except locks.
+/// Reads all files under a directory, except lock files.
 fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
@@ -101,7 +102,7 @@ fn a_cluster_of_a_newer_release_is_refused_and_not_changed() {
     for (newer, _) in files {
         for (key, value) in [("schema", 99), ("added_later", 1)] {
             let state = tempfile::tempdir().unwrap();
-            // Not the name in the fixtures, which a cluster of another test has.
+            // Use a different name from the fixtures', which another test's cluster uses.
             let name = "newer";
             for (fixture, path) in files {
                 let text = fixtures(fixture).remove(0).1.replace("released", name);

@@ -1,5 +1,5 @@
-//! A cluster of Kubernetes as its users have it: kubectl with the kubeconfig that `stead` gives, and connections from this
-//! host's end of the cluster's network.
+//! Accesses a Kubernetes cluster as a user would: with kubectl and the kubeconfig from `stead`, and with connections
+//! from the host side of the cluster's network.
 
 use crate::common::{Said, World, said};
 use serde_json::Value;
@@ -12,7 +12,7 @@ use std::{
     thread,
 };
 
-/// A cluster and a kubectl for it: the one of its nodes, so that their versions agree.
+/// A kubectl for one cluster. The binary is copied from a node, so that the versions match.
 pub struct Kube {
     pub cluster: &'static str,
     pub config: PathBuf,
@@ -20,12 +20,12 @@ pub struct Kube {
 }
 
 impl Kube {
-    /// The client of a cluster that is up.
+    /// Sets up kubectl for a running cluster.
     pub fn new(w: &World, cluster: &'static str) -> Self {
         let (config, folder) = (w.state.join(format!("kubeconfig-{cluster}")), w.state.join("bin"));
         fs::write(&config, w.ok(&["kubeconfig", cluster])).unwrap();
         fs::create_dir_all(&folder).unwrap();
-        // It is one program with kubelet or others: its name says what it does.
+        // kubectl is a multi-call binary, so the file name matters.
         let kubectl = folder.join("kubectl");
         let copy = fs::File::create(&kubectl).unwrap();
         let cat = w
@@ -58,7 +58,7 @@ impl Kube {
         serde_json::from_str(&self.ok(&[args, &["-o", "json"]].concat())).unwrap()
     }
 
-    /// The names of the Nodes that are ready.
+    /// Returns the names of the Ready nodes.
     pub fn ready(&self) -> BTreeSet<String> {
         let nodes = self.json(&["get", "nodes"]);
         let ready = |n: &&Value| {
@@ -69,14 +69,14 @@ impl Kube {
         ready.map(|n| n["metadata"]["name"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// The addresses that a Service has on the cluster's network.
+    /// Returns a Service's load balancer addresses.
     pub fn addresses(&self, service: &str) -> Vec<IpAddr> {
         let service = self.json(&["get", "service", service]);
         let given = service["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
         given.map(|i| i["ip"].as_str().unwrap().parse().unwrap()).collect()
     }
 
-    /// Who answers connections from this host's end of the cluster's network, and how often.
+    /// Opens `count` connections from the host side of the cluster's network, and counts the responses by pod name.
     pub fn answers(&self, address: IpAddr, count: usize) -> BTreeMap<String, usize> {
         let netns = format!("stead-{}", self.cluster);
         let ask = || {
@@ -107,7 +107,7 @@ impl Kube {
         counts
     }
 
-    /// The pods of a Deployment that are ready.
+    /// Returns the Ready pods of a Deployment.
     pub fn replicas(&self, app: &str) -> BTreeSet<String> {
         let pods = self.json(&["get", "pods", "-l", &format!("app={app}")]);
         let ready = |p: &&Value| p["status"]["containerStatuses"][0]["ready"] == true;

@@ -1,5 +1,5 @@
-//! What goes wrong in clusters, done to a real one: killed components, expired certificates, a full disk, a damaged database,
-//! a neighbour with the same addresses.
+//! Injects faults into a real Kubernetes cluster: killed components, expired certificates, a full disk, a corrupt
+//! database, and a second cluster with the same addresses.
 
 use super::{IMAGE, Kube, example};
 use crate::common::{
@@ -20,12 +20,12 @@ use std::{
 use stead_agent::pki::ClusterCa;
 use stead_testkit::parts::Parts;
 
-/// The services of a worker.
+/// The services that run on a worker.
 const WORKERS: [&str; 3] = ["containerd", "kube-proxy", "kubelet"];
-/// Far beyond the validity of certificates.
+/// Longer than any certificate is valid.
 const TWO_YEARS: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
 
-/// Process id of a service on its node; `None` while it does not run.
+/// Returns the PID of a service on a node, or `None` if it is not running.
 fn pid_of(w: &World, cluster: &str, node: &str, service: &str) -> Option<u64> {
     let status = w.status(cluster);
     let node = status["nodes"].as_array()?.iter().find(|n| n["name"] == node)?;
@@ -34,18 +34,18 @@ fn pid_of(w: &World, cluster: &str, node: &str, service: &str) -> Option<u64> {
 
 fn kill(w: &World, cluster: &str, node: &str, service: &str) {
     if let Some(pid) = pid_of(w, cluster, node, service) {
-        // It may have ended meanwhile.
+        // The process may already have exited.
         w.stead(&["exec", "-T", cluster, node, "--", "sh", "-c", &format!("kill -9 {pid}")]);
     }
 }
 
-/// Deploys the example and returns its addresses once all replicas answer at them.
+/// Deploys the example and returns its addresses once all replicas respond on them.
 fn deployed(kube: &Kube) -> Vec<IpAddr> {
     kube.ok(&["apply", "-f", &example("hello.yaml")]);
     kube.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);
-    eventually("an address of each family", || kube.addresses("hello").len() == 2);
+    eventually("the Service has an IPv4 and an IPv6 address", || kube.addresses("hello").len() == 2);
     let addresses = kube.addresses("hello");
-    eventually("all replicas answer", || answers_well(kube, &addresses));
+    eventually("all replicas respond", || answers_well(kube, &addresses));
     addresses
 }
 
@@ -75,7 +75,7 @@ fn a_cluster_under_faults() {
     let names: BTreeSet<String> = (1..=3).map(|n| format!("node{n}")).collect();
     let mut parts = Parts::new();
 
-    parts.run("a pod runs what this host pushed", || {
+    parts.run("a pod runs an image pushed from this host", || {
         let archive = w.state.join("pause.tar");
         let export =
             ["exec", "-T", "t-kfault", "node1", "--", "ctr", "-n", "k8s.io", "images", "export", "--local"];
@@ -97,8 +97,8 @@ fn a_cluster_under_faults() {
         kube.ok(&["wait", "--for=condition=Ready", "pod/pushed", "--timeout=120s"]);
         kube.ok(&["delete", "pod", "pushed", "--now"]);
     });
-    parts.run("the DNS is on two nodes", || {
-        eventually("its replicas part", || {
+    parts.run("DNS runs on two nodes", || {
+        eventually("the DNS replicas are on different nodes", || {
             let pods = kube.json(&["get", "pods", "-n", "kube-system", "-l", "k8s-app=kube-dns"]);
             let pods = pods["items"].as_array().unwrap();
             let places: BTreeSet<&str> = pods.iter().filter_map(|p| p["spec"]["nodeName"].as_str()).collect();
@@ -126,17 +126,17 @@ fn a_cluster_under_faults() {
                 kill(&w, "t-kfault", &format!("node{node}"), service);
                 thread::sleep(Duration::from_millis(random.below(1500)));
             }
-            eventually("everything runs again", || {
+            eventually("all components are running again", || {
                 let runs = |node| WORKERS.iter().all(|s| pid_of(&w, "t-kfault", node, s).is_some());
                 runs("node2") && runs("node3") && kube.ready() == names
             });
             over.store(true, Ordering::Relaxed);
             client.join().unwrap()
         });
-        println!("answers: {counts:?}");
+        println!("responses: {counts:?}");
         assert_eq!(counts.keys().cloned().collect::<BTreeSet<_>>(), kube.replicas("hello"), "{counts:?}");
     });
-    parts.run("a full disk moves the pods of its node, until there is room again", || {
+    parts.run("a full disk evicts the node's pods until space is freed", || {
         let pressure = |expected: &str| {
             let node = kube.json(&["get", "node", "node3"]);
             let conditions = node["status"]["conditions"].as_array().unwrap();
@@ -145,10 +145,10 @@ fn a_cluster_under_faults() {
         let fill =
             "fallocate -l $(stat -f -c '%a * %S' /var/lib/kubernetes | xargs expr) /var/lib/kubernetes/full";
         w.exec("t-kfault", "node3", &["sh", "-c", fill]);
-        eventually("the node reports it", || pressure("True"));
+        eventually("the node reports disk pressure", || pressure("True"));
         w.exec("t-kfault", "node3", &["rm", "/var/lib/kubernetes/full"]);
-        eventually("the node reports that it is over", || pressure("False"));
-        eventually("all replicas answer", || {
+        eventually("the disk pressure clears", || pressure("False"));
+        eventually("all replicas respond", || {
             kube.replicas("hello").len() == 2 && answers_well(&kube, &kube.addresses("hello"))
         });
     });
@@ -171,11 +171,11 @@ fn a_cluster_under_faults() {
         });
         w.ok(&["up", &file]);
         eventually("all nodes are ready", || kube.run(&["get", "nodes"]).code == 0 && kube.ready() == names);
-        eventually("all replicas answer", || {
+        eventually("all replicas respond", || {
             kube.replicas("hello").len() == 2 && answers_well(&kube, &kube.addresses("hello"))
         });
     });
-    parts.run("a neighbour has the same addresses", || {
+    parts.run("a second cluster uses the same addresses", || {
         let neighbour = w.file(
             "t-kfault2",
             &format!("name: t-kfault2\nimage: {IMAGE}\nnodes: 1\nmachine: {{backend: namespace}}\n"),
@@ -192,7 +192,7 @@ fn a_cluster_under_faults() {
     w.down("t-kfault");
 }
 
-/// The members of etcd with a vote, as one control plane lists them.
+/// Returns etcd's voting members, as listed by one control plane.
 pub fn voters(w: &World, cluster: &str, node: &str) -> BTreeSet<String> {
     let pki = "/etc/kubernetes/pki";
     let list = format!(
@@ -205,7 +205,7 @@ pub fn voters(w: &World, cluster: &str, node: &str) -> BTreeSet<String> {
     voters.filter_map(|m| m["name"].as_str().map(str::to_owned)).collect()
 }
 
-/// Overwrites the beginning of a control plane's database, and ends etcd.
+/// Corrupts a control plane's etcd data and kills etcd.
 pub fn damage(w: &World, cluster: &str, node: &str) {
     let damage = "for f in /var/lib/etcd/member/snap/db /var/lib/etcd/member/wal/*.wal; do \
                   dd if=/dev/urandom of=$f bs=64k count=4 conv=notrunc status=none; done";

@@ -1,4 +1,4 @@
-//! Real Kubernetes in namespaces, used as its users do: by kubectl with the kubeconfig that `stead` gives.
+//! Tests of real Kubernetes clusters on namespace nodes, driven by kubectl with the kubeconfig from `stead`.
 
 pub mod client;
 mod faults;
@@ -22,13 +22,12 @@ use stead_testkit::{
     wait::{EMULATED, within},
 };
 
-/// The image of all nodes.
 const IMAGE: &str = "kubernetes-node";
-/// kubeadm gives a control plane four minutes itself.
+/// Matches kubeadm's own four-minute timeout for a control plane.
 const KUBEADM_PATIENCE: Duration = Duration::from_secs(240);
-/// Disks that keep a node's state.
+/// A `machine` section with a data disk.
 const DATA: &str = "machine: {backend: namespace, disks: [{name: data, size: 8GiB, role: data}]}";
-/// Parameters that components of Kubernetes set, and that a namespace node shares with this host.
+/// Sysctls that Kubernetes components set and that a namespace node shares with the host.
 const SHARED: [&str; 8] = [
     "kernel/panic",
     "kernel/panic_on_oops",
@@ -40,8 +39,8 @@ const SHARED: [&str; 8] = [
     "net/netfilter/nf_conntrack_max",
 ];
 
-/// What users of similar tools ran into: a pod whose root is nobody outside, behind a Service for which only its own node answers;
-/// a Service that asks for the addresses of the host and of a node; a pod that needs a second to end.
+/// Cases that users of similar tools have hit: a pod in a user namespace behind a Service with a local traffic policy,
+/// a Service that claims the host's and a node's addresses, and a pod that needs a second to terminate.
 const MORE: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -104,7 +103,7 @@ fn a_control_plane_and_two_workers() {
     let mut parts = Parts::new();
     let names = |count: u32| (1..=count).map(|n| format!("node{n}")).collect::<BTreeSet<_>>();
 
-    parts.run("all nodes are ready, and status says so", || {
+    parts.run("all nodes are ready, and status reports it", || {
         assert_eq!(kube.ready(), names(3));
         let status = w.status("t-kube");
         let roles: Vec<&Value> =
@@ -116,12 +115,12 @@ fn a_control_plane_and_two_workers() {
     parts.run("400 connections to each address reach all replicas", || {
         kube.ok(&["apply", "-f", &example("hello.yaml")]);
         kube.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);
-        eventually("an address of each family", || kube.addresses("hello").len() == 2);
+        eventually("the Service has an IPv4 and an IPv6 address", || kube.addresses("hello").len() == 2);
         let replicas = kube.replicas("hello");
         assert_eq!(replicas.len(), 2);
         for address in kube.addresses("hello") {
-            // A pod that is ready is not yet known to every node.
-            eventually("all replicas answer", || {
+            // A Ready pod is not known to every node's proxy yet.
+            eventually("all replicas respond", || {
                 kube.answers(address, 40).into_keys().collect::<BTreeSet<_>>() == replicas
             });
             let answers = kube.answers(address, 400);
@@ -134,27 +133,27 @@ fn a_control_plane_and_two_workers() {
         let ask = ["kubectl", "--kubeconfig=/etc/kubernetes/admin.conf", &server, "get", "--raw=/version"];
         assert!(w.exec("t-kube", "node1", &ask).contains("gitVersion"));
     });
-    parts.run("pods with users of their own run, and a Service may keep clients' addresses", || {
+    parts.run("user namespace pods run, and a Service can preserve client addresses", || {
         let file = w.state.join("more.yaml");
         fs::write(&file, MORE).unwrap();
         kube.ok(&["apply", "-f", file.to_str().unwrap()]);
         kube.ok(&["wait", "--for=condition=Ready", "pod/near", "pod/closes", "--timeout=120s"]);
         let users = kube.ok(&["exec", "near", "--", "cat", "/proc/self/uid_map"]);
         assert_ne!(users.split_whitespace().nth(1), Some("0"), "{users}");
-        eventually("an address", || kube.addresses("near").len() == 2);
+        eventually("the Service has its addresses", || kube.addresses("near").len() == 2);
         for address in kube.addresses("near") {
-            eventually("the node with the pod answers", || {
+            eventually("the node with the pod responds", || {
                 kube.answers(address, 20).into_keys().eq(["near".to_owned()])
             });
         }
-        // Nobody may take the host's address, or a node's: else nothing would answer now.
+        // If the Service had taken over the host's or a node's address, the API would be unreachable now.
         assert_eq!(kube.ready(), names(3));
     });
     parts.run("a volume is written", || {
         kube.ok(&["wait", "--for=condition=Ready", "pod/writer", "--timeout=120s"]);
         assert_eq!(kube.ok(&["exec", "writer", "--", "cat", "/notes/lines"]), "kept\n");
     });
-    parts.run("archives of images reach all nodes", || {
+    parts.run("image archives are loaded on all nodes", || {
         let ctr = |node: &str, args: &[&str]| {
             w.exec("t-kube", node, &[&["ctr", "-n", "k8s.io", "images"][..], args].concat())
         };
@@ -171,7 +170,7 @@ fn a_control_plane_and_two_workers() {
             "k8s.io",
             "images",
             "export",
-            // Otherwise it reports its progress among the bytes.
+            // Without this flag, ctr mixes progress output into the archive.
             "--local",
             "-",
             "localhost/brought:1",
@@ -183,18 +182,18 @@ fn a_control_plane_and_two_workers() {
             assert!(ctr(&node, &["ls", "-q"]).contains("localhost/brought:1"), "{node}");
         }
     });
-    parts.run("another machine would be let in", || {
+    parts.run("an external machine can join", || {
         let command = w.ok(&["token", "t-kube"]);
         let join: Vec<&str> = command.split_whitespace().collect();
         let dry = ["--dry-run", "--ignore-preflight-errors=all", "--node-name=outside"];
         let said = w.exec("t-kube", "node2", &[&join[..], &dry].concat());
         assert!(said.contains("This node has joined the cluster"), "{said}");
     });
-    parts.run("a worker comes and goes, and its pods move", || {
+    parts.run("a worker is added and removed, and its pods move", || {
         w.ok(&["scale", "t-kube", "4"]);
         assert_eq!(kube.ready(), names(4));
         kube.ok(&["delete", "node", "node4"]);
-        eventually("it registers again", || kube.ready() == names(4));
+        eventually("the node registers again", || kube.ready() == names(4));
         let lone = r#"{"spec": {"nodeName": "node4"}}"#;
         kube.ok(&["run", "lone", "--image=localhost/toolbox:1", "--overrides", lone]);
         let refused = w.stead(&["scale", "t-kube", "3"]);
@@ -204,24 +203,24 @@ fn a_control_plane_and_two_workers() {
         kube.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);
         w.ok(&["scale", "t-kube", "3"]);
         assert_eq!(kube.ready(), names(3));
-        eventually("all replicas run on the others", || kube.replicas("hello").len() == 6);
+        eventually("all replicas run on the remaining nodes", || kube.replicas("hello").len() == 6);
     });
-    parts.run("the cluster returns to a backup", || {
+    parts.run("the cluster is restored from a backup", || {
         let file = w.state.join("backup");
         let file = file.to_str().unwrap();
         kube.ok(&["create", "configmap", "kept", "--from-literal=a=b"]);
         w.ok(&["kubernetes", "backup", "t-kube", file]);
         let again = w.stead(&["kubernetes", "backup", "t-kube", file]);
-        assert!(again.code == 2 && again.stderr.contains("exists already"), "{again:?}");
+        assert!(again.code == 2 && again.stderr.contains("already exists"), "{again:?}");
         kube.ok(&["delete", "configmap", "kept"]);
         kube.ok(&["create", "configmap", "later", "--from-literal=a=b"]);
         w.ok(&["kubernetes", "restore", "t-kube", file]);
-        // What the backup says of a node is as old as the backup, which may count as a dead kubelet for a moment.
+        // The restored node status is stale, so a kubelet may briefly count as dead.
         eventually("all nodes are ready", || kube.ready() == names(3));
         kube.ok(&["get", "configmap", "kept"]);
         assert!(kube.run(&["get", "configmap", "later"]).code != 0);
-        // What ran runs on, behind the same addresses.
-        eventually("all replicas answer", || {
+        // The workloads keep running at the same addresses.
+        eventually("all replicas respond", || {
             let replicas = kube.replicas("hello");
             replicas.len() == 6
                 && kube.addresses("hello").into_iter().all(|address| {
@@ -229,7 +228,7 @@ fn a_control_plane_and_two_workers() {
                 })
         });
     });
-    parts.run("everything is there again after a reboot of all nodes", || {
+    parts.run("everything recovers after a reboot of all nodes", || {
         thread::scope(|s| {
             for node in names(3) {
                 let w = &w;
@@ -237,7 +236,7 @@ fn a_control_plane_and_two_workers() {
             }
         });
         w.ok(&["up", &file]);
-        eventually("the replicas answer", || {
+        eventually("the replicas respond", || {
             kube.run(&["get", "nodes"]).code == 0
                 && kube.ready() == names(3)
                 && kube.replicas("hello").len() == 6
@@ -248,14 +247,14 @@ fn a_control_plane_and_two_workers() {
                         .all(|a| kube.answers(a, 20).keys().all(|name| replicas.contains(name)))
                 }
         });
-        // It had the time that it needs.
+        // The pod was given time to terminate gracefully.
         let log = w.exec("t-kube", "node3", &["cat", "/var/lib/kubernetes/closes/log"]);
         assert!(log.starts_with("asked to end\nended well\n"), "{log}");
-        eventually("the volume is as it was, and written again", || {
+        eventually("the volume kept its data and is written again", || {
             kube.run(&["exec", "writer", "--", "cat", "/notes/lines"]).stdout == "kept\nkept\n"
         });
     });
-    parts.run("this host's kernel parameters are unchanged", || assert_eq!(host_parameters(), before));
+    parts.run("the host's sysctls are unchanged", || assert_eq!(host_parameters(), before));
     parts.end();
     w.down("t-kube");
 }
@@ -265,7 +264,7 @@ fn one_of_three_control_planes_is_lost() {
     let Some(w) = World::new("one_of_three_control_planes_is_lost", &[IMAGE]) else { return };
     let file = w.file(
         "t-kube3",
-        // Over IPv6 alone, which nothing else tries.
+        // This is the only test of an IPv6-only cluster.
         &format!("name: t-kube3\nimage: {IMAGE}\nnodes: 3\nkubernetes: {{control_planes: 3, ip_families: [ipv6]}}\nmachine: {{backend: namespace}}\n"),
     );
     w.ok(&["up", &file]);
@@ -275,45 +274,45 @@ fn one_of_three_control_planes_is_lost() {
     kube.ok(&["create", "configmap", "kept", "--from-literal=a=b"]);
     changed_under_load(&w, &file, &kube);
     assert_eq!(kube.ready(), all);
-    // The one that the published port goes to first.
+    // Kill the control plane that the published port uses first.
     let status = fs::read_to_string(w.state.join("clusters/t-kube3/nodes/node1/state.json")).unwrap();
     let status: Value = serde_json::from_str(&status).unwrap();
     let pid = status["supervisor_pid"].as_i64().unwrap();
     Command::new("kill").args(["-9", &pid.to_string()]).status().unwrap();
-    eventually("the API answers at the same address", || kube.run(&["get", "configmap", "kept"]).code == 0);
+    eventually("the API responds at the same address", || kube.run(&["get", "configmap", "kept"]).code == 0);
     kube.ok(&["create", "configmap", "written", "--from-literal=a=b"]);
-    // Its state is lost with it: it is replaced.
+    // The node lost its state, so `up` replaces the member.
     w.ok(&["up", &file]);
     assert_eq!(kube.ready(), all);
     kube.ok(&["get", "configmap", "kept", "written"]);
     faults::damage(&w, "t-kube3", "node2");
-    eventually("its database is replaced by a copy of the others'", || {
+    eventually("node2 restores its database from the other members", || {
         let events = w.ok(&["logs", "t-kube3", "node2"]);
         events.contains("the database is replaced") && faults::voters(&w, "t-kube3", "node2") == all
     });
     let own = ["kubectl", "--kubeconfig=/etc/kubernetes/admin.conf", "get", "configmap", "kept", "written"];
-    eventually("its own API has everything", || {
+    eventually("node2's API server has all objects", || {
         w.stead(&[&["exec", "-T", "t-kube3", "node2", "--"], &own[..]].concat()).code == 0
     });
     assert_eq!(kube.ready(), all);
     w.down("t-kube3");
 }
 
-/// Gives all control planes another argument, which restarts them in turns as another version would, while clients ask the API
-/// and a Service. Whoever gets no answer soon gets one.
+/// Changes an API server argument, which triggers a rolling restart of the control planes, while clients poll the API
+/// and a Service. Failed requests must succeed within a few retries.
 fn changed_under_load(w: &World, file: &str, kube: &Kube) {
     kube.ok(&["apply", "-f", &example("hello.yaml")]);
     kube.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);
-    eventually("an address", || !kube.addresses("hello").is_empty());
+    eventually("the Service has an address", || !kube.addresses("hello").is_empty());
     let addresses = kube.addresses("hello");
-    eventually("the Service answers", || {
+    eventually("the Service responds", || {
         kube.answers(addresses[0], 20).keys().all(|a| a.starts_with("hello"))
     });
     let text = fs::read_to_string(file).unwrap();
     let changed = "components: {apiserver: {arguments: {max-requests-inflight: 401}}}";
     fs::write(file, text.replace("control_planes: 3", &format!("control_planes: 3, {changed}"))).unwrap();
     let over = AtomicBool::new(false);
-    // How often something was asked for, and how often it had to be asked for again, where that was needed.
+    // Returns the number of requests, and the retry counts of those that needed retries.
     let ask = |answers: &dyn Fn() -> bool| {
         let (mut count, mut repeated) = (0, Vec::new());
         while !over.load(Ordering::Relaxed) {
@@ -336,14 +335,14 @@ fn changed_under_load(w: &World, file: &str, kube: &Kube) {
         over.store(true, Ordering::Relaxed);
         clients.map(|c| c.join().unwrap()).into()
     });
-    println!("the API, and how often it was asked again: {api:?}; the Service: {service:?}");
+    println!("requests and retries: API {api:?}, Service {service:?}");
     for (count, repeated) in [api, service] {
-        // On a busy machine everything takes longer.
+        // Allow several retries, because everything is slower on a busy host.
         assert!(count > 10 && repeated.iter().all(|again| *again <= 5), "{count}: {repeated:?}");
     }
 }
 
-/// Makes one network of two clusters' first ones, as if their machines were plugged into the same switch.
+/// Bridges the first networks of two clusters, as if their machines shared a switch.
 fn plug_together(one: &str, other: &str) {
     let ip = |cluster: &str, args: &[&str]| {
         let done = Command::new("ip").args(["-n", &format!("stead-{cluster}")]).args(args).status().unwrap();
@@ -356,7 +355,8 @@ fn plug_together(one: &str, other: &str) {
     }
 }
 
-/// kubeadm in its three places: in a cluster file, asked by two files on machines without one, and as what a token is for.
+/// Covers the three uses of kubeadm: `bootstrap: kubeadm`, trigger files on machines without an engine, and `stead
+/// token`.
 #[test]
 fn clusters_by_kubeadm() {
     let Some(w) = World::new("clusters_by_kubeadm", &[IMAGE]) else { return };
@@ -383,15 +383,15 @@ fn clusters_by_kubeadm() {
     let nodes = ["kubectl", "wait", "--for=condition=Ready", "nodes", "--all", "--timeout=1s"];
     let mut parts = Parts::new();
     w.ok(&["up", &bare]);
-    parts.run("two files make a cluster, once", || {
-        // The shortest documents that the old kubeadm took.
+    parts.run("the trigger files initialise a cluster exactly once", || {
+        // The minimal configuration that old kubeadm versions accepted.
         ask(
             "bare1",
             "/run/kubeadm.yaml",
             "apiVersion: kubeadm.k8s.io/v1beta2\nkind: ClusterConfiguration\nclusterName: linuxkit\n",
         );
         ask("bare1", "/run/kubeadm-run", "start\n");
-        eventually("the word is refused", || {
+        eventually("an unknown action is rejected", || {
             w.ok(&["logs", "t-bare", "bare1"]).contains("\"start\" is not one of init, join")
         });
         ask("bare1", "/run/kubeadm-run", "init\n");
@@ -400,7 +400,7 @@ fn clusters_by_kubeadm() {
         assert_eq!(log.matches("control-plane has initialized successfully").count(), 1, "{log}");
     });
     w.ok(&["up", &file]);
-    parts.run("kubeadm's users find what they know", || {
+    parts.run("standard kubeadm commands work", || {
         let ok = |command: &[&str]| {
             let said = on("t-kubeadm", "node1", command);
             assert_eq!(said.code, 0, "{command:?}: {}{}", said.stdout, said.stderr);
@@ -413,10 +413,10 @@ fn clusters_by_kubeadm() {
             ok(&["kubectl", "-n", "kube-system", "get", "configmap", "kubeadm-config", "-o", "yaml"])
                 .contains("clusterName: t-kubeadm")
         );
-        // It runs a pod of its own, and looks for newer versions where there are none.
+        // This starts a pod, and looks for newer versions without finding any.
         ok(&["kubeadm", "upgrade", "plan", "v1.37.2", "--ignore-preflight-errors=SystemVerification"]);
     });
-    parts.run("another machine joins by a token and runs pods", || {
+    parts.run("another machine joins with a token and runs pods", || {
         plug_together("t-kubeadm", "t-bare");
         let command = w.ok(&["token", "t-kubeadm"]);
         let words: Vec<&str> = command.split_whitespace().collect();
@@ -436,7 +436,7 @@ fn clusters_by_kubeadm() {
         kube.ok(&["apply", "-f", &example("hello.yaml")]);
         kube.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);
         let pod = kube.replicas("hello").into_iter().next().unwrap();
-        eventually("a pod there finds Services by name", || {
+        eventually("a pod on that machine resolves Services by name", || {
             kube.run(&["exec", &pod, "--", "wget", "-qO-", "http://hello.default.svc.cluster.local"]).code == 0
         });
     });
@@ -445,7 +445,7 @@ fn clusters_by_kubeadm() {
     w.down("t-kubeadm");
 }
 
-/// The same image on a kernel of its own, with cgroup version 2, as a worker of a control plane in a namespace.
+/// Runs the same image as a QEMU worker, with its own kernel and cgroup v2, under a namespace control plane.
 #[test]
 fn a_worker_in_a_virtual_machine() {
     let test = "a_worker_in_a_virtual_machine";
@@ -466,13 +466,13 @@ fn a_worker_in_a_virtual_machine() {
     assert_eq!(kube.ready(), all);
     kube.ok(&["cordon", "node1"]);
     kube.ok(&["apply", "-f", &example("hello.yaml")]);
-    within(EMULATED, "the replicas answer from the machine", || {
+    within(EMULATED, "the replicas on the VM respond", || {
         let addresses = kube.addresses("hello");
         let replicas = kube.replicas("hello");
         let answers = |a: &IpAddr| kube.answers(*a, 20).into_keys().collect::<BTreeSet<_>>() == replicas;
         replicas.len() == 2 && addresses.len() == 2 && addresses.iter().all(answers)
     });
-    // Its certificates are valid all the same, and nobody counts it out.
+    // The node stays Ready, with valid certificates, when its clock jumps.
     for clock in ["+1 hour", "-2 hours"] {
         w.exec("t-kmix", "vm1", &["sh", "-c", &format!("date -s \"$(date -d '{clock}')\"")]);
         w.exec("t-kmix", "vm1", &["sh", "-c", "kill -9 $(pidof kubelet)"]);

@@ -1,4 +1,4 @@
-//! Builds a released commit and its `incus-node` image, once for all test runs.
+//! Builds a released commit and its `incus-node` image, cached across test runs.
 
 use crate::common::said;
 use std::{
@@ -13,19 +13,19 @@ use stead_testkit::{host::skipped, released::checkout};
 pub struct Release(PathBuf);
 
 impl Release {
-    /// Finds or builds the release in `$STEAD_TEST_RELEASES/<commit>`, by default below the user's cache directory.
-    /// Returns `None`, after reporting the test as skipped, if it is not built and the clone lacks the commit.
+    /// Finds or builds the release in `$STEAD_TEST_RELEASES/<commit>`, which defaults to the user's cache directory.
+    /// Returns `None` and skips the test if the release is not cached and the clone does not have the commit.
     pub fn get(test: &str, commit: &str) -> Option<Self> {
         let cache = env::var_os("STEAD_TEST_RELEASES").map(PathBuf::from).unwrap_or_else(|| {
             let home = || env::home_dir().unwrap().join(".cache");
             env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from).join("stead-releases")
         });
         fs::create_dir_all(&cache).unwrap();
-        // Each test is a process: one builds, and the others wait.
+        // Each test is a separate process, so one builds while the others wait.
         let lock = File::create(cache.join(format!("{commit}.lock"))).unwrap();
         lock.lock().unwrap();
         let release = Self(cache.join(commit));
-        // The image is the last thing that a build makes.
+        // The image is built last, so it marks a complete build.
         if release.images().join("images/incus-node").exists() {
             return Some(release);
         }
