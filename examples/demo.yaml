@@ -5,5 +5,5 @@ nodes: 3
 machine:
   backend: namespace
   disks:
-    - { name: pool, size: 8GiB, role: storage }   # sparse: takes what is written
+    - { name: pool, size: 8GiB, role: storage }   # sparse: only written blocks use disk space
 engine: incus

@@ -1,4 +1,4 @@
-# Two LXD 5.0 nodes. The preseed has the engine's own format and is merged over the one that Stead generates.
+# Two LXD 5.0 nodes. The preseed uses LXD's own format and is merged over the one that Stead generates.
 name: lxd
 image: lxd-node
 nodes: 2

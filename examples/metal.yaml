@@ -1,5 +1,5 @@
-# Bare machines, which `stead serve examples/metal.yaml` boots over the network. They are known by the address of the interface that they
-# boot by. This host has the network's first address; see docs/metal.md.
+# Bare-metal machines for `stead serve examples/metal.yaml` to boot over the network. Each is identified by the MAC address of its
+# boot interface. This host must have the network's first address; see docs/metal.md.
 name: rack
 image: metal
 nodes:

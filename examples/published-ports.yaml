@@ -1,5 +1,5 @@
-# Publishes ports of nodes on this host: HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT. Port 0 chooses a free port (`stead status`
-# shows it); an IPv6 address is written in brackets. The node `any` is whichever answers.
+# Forwards host ports to nodes: HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT. Port 0 chooses a free port (`stead status`
+# shows it); write IPv6 addresses in brackets. `any` forwards to any node that accepts the connection.
 name: published
 image: base
 nodes: 2

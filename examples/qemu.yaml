@@ -1,4 +1,4 @@
-# Incus in virtual machines: with KVM where it really works, otherwise by emulation, which only is slower.
+# Incus in VMs. Uses KVM if it works on this host, and otherwise falls back to slower emulation.
 name: qemu
 image: incus-node
 nodes:
@@ -10,6 +10,6 @@ machine:
   cpus: 2
   memory: 2GiB
   disks:
-    - { name: data, size: 4GiB, role: data }     # the engine's state, kept over reboots
+    - { name: data, size: 4GiB, role: data }     # persists the engine's state across reboots
     - { name: pool, size: 8GiB, role: storage }
 engine: incus

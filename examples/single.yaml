@@ -1,4 +1,4 @@
-# The smallest cluster: one node, no engine, whichever backend works here. Useful for trying an image or an overlay.
+# The smallest cluster: one node, no engine, and an automatically selected backend. Useful for trying an image or an overlay.
 name: single
 image: base
 nodes: 1

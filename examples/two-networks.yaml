@@ -4,13 +4,13 @@ image: base
 nodes:
   - name: front
   - name: left
-    addresses: [10.90.0.21, "fd90::21"]   # instead of the computed ones
+    addresses: [10.90.0.21, "fd90::21"]   # overrides the computed addresses
   - name: right
 networks:
   - name: lan
     ipv4: 10.90.0.0/24
     ipv6: fd90::/64
-    nat: true            # nodes reach what this host reaches
+    nat: true            # gives the nodes internet access through this host
   - name: backend
     ipv4: 10.91.0.0/24
     mtu: 9000

@@ -1,4 +1,4 @@
-# Nodes have a network for themselves; everything else reaches them only by their front.
+# The nodes share a private backend network. Other machines only reach them through the frontend network.
 name: backend
 image: base
 nodes: { node: 2, router: 1, tester: 1 }

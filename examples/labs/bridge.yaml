@@ -1,4 +1,4 @@
-# One Ethernet for nodes and testers, with a slow wire in it from the tenth second on.
+# Nodes and testers share one Ethernet segment. One link becomes slow after ten seconds.
 name: bridge
 image: base
 nodes: { node: 2, tester: 1 }

@@ -1,4 +1,4 @@
-# Two ways of the same length between two routers: each connection takes one of them (ECMP).
+# Two equal-cost paths between two routers. Each connection uses one of them (ECMP).
 #   stead net trace diamond node1 tester1 --connections 16
 name: diamond
 image: base

@@ -1,11 +1,11 @@
-# What goes out takes one way, what comes back another: through a tester that may do anything with it.
+# Asymmetric routing: replies pass through a tester, which can inspect or modify them.
 name: evil-tester
 image: base
 nodes: { node: 1, router: 1, evil: 1, tester: 1 }
 roles:
   evil: { forwards: true, first: 231 }
   node: { routes: [{ to: outside, via: router1 }] }
-  tester: { routes: [{ to: inside, via: evil1 }] }      # both ways are as short: without these lines they share connections
+  tester: { routes: [{ to: inside, via: evil1 }] }      # both paths have equal cost, so without these routes ECMP would use both
 networks:
   - { name: lan }
   - { name: inside, nodes: [node, router, evil] }

@@ -1,4 +1,4 @@
-# Three routers in a row, the middle link with a smaller MTU: for traceroute and path MTU discovery.
+# Three routers in a row, with a smaller MTU on the middle link. Use it to test traceroute and path MTU discovery.
 name: multihop
 image: base
 nodes: { node: 1, router: 3, tester: 1 }

@@ -1,4 +1,4 @@
-# Nodes with more networks than the cluster needs, without addresses: for software that brings its own (Multus, NSM).
+# Nodes with spare networks that have no addresses, for software that assigns its own (Multus, NSM).
 name: multilan
 image: base
 nodes: { node: 2, router: 1, tester: 1 }

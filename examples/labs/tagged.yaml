@@ -1,5 +1,4 @@
-# Two wires that carry one network together, and two networks with tags on that. The kernel of the nodes makes both, so these are
-# virtual machines: the host's own kernel may lack it.
+# A bond of two links, with two VLANs on top. The nodes are VMs, because the host kernel may not support bonds and VLANs.
 name: tagged
 image: base
 nodes: 2

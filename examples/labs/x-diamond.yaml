@@ -1,4 +1,4 @@
-# Six routers, every one in the middle linked to all its neighbours: when a link is down, others remain.
+# Six routers. Each middle router is linked to all its neighbours, so other paths remain when a link is down.
 name: x-diamond
 image: base
 nodes: { node: 1, router: 6, tester: 1 }

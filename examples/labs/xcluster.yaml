@@ -1,4 +1,4 @@
-# xcluster's default: nodes vm-001 and on, routers from vm-201, testers from vm-221, this host 250, on nets 0 (maintenance),
+# xcluster's default topology: nodes from vm-001, routers from vm-201, testers from vm-221, this host 250, on nets 0 (maintenance),
 # 1 (the cluster) and 2 (outside).
 name: xcluster
 image: base

@@ -1,4 +1,4 @@
-# Three zones behind one router, each with a network of its own.
+# Three zones behind one router, each on its own network.
 name: zones
 image: base
 nodes: { alpha: 1, beta: 1, gamma: 1, router: 1, tester: 1 }
