@@ -1,4 +1,4 @@
-//! Builds a released commit and its `incus-node` image, once for all test runs.
+//! Builds a released commit and its `incus-node` image, cached across test runs.
 
 use crate::common::said;
 use std::{
@@ -24,11 +24,11 @@ impl Release {
             env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from).join("stead-releases")
         });
         fs::create_dir_all(&cache).unwrap();
-        // Each test is a process: one builds, and the others wait.
+        // Each test is a separate process, so one builds while the others wait.
         let lock = File::create(cache.join(format!("{commit}.lock"))).unwrap();
         lock.lock().unwrap();
         let release = Self(cache.join(commit));
-        // The image is the last thing that a build makes.
+        // The image is built last, so it marks a complete build.
         if release.images().join("images/incus-node").exists() {
             return release;
         }
