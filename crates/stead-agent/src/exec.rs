@@ -1,4 +1,4 @@
-//! A running command as the client sees it, and frames over any byte stream, for the client and the node.
+//! The client side of an `exec` session, and the frame reader and writer that the client and the node share.
 
 use crate::frame::{self, Frame, FrameError};
 use bytes::{Bytes, BytesMut};
@@ -10,14 +10,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, Wr
 
 type Stream = TokioIo<Upgraded>;
 
-/// Output or end of a command.
+/// Output from a remote command, or its exit status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Data from its standard output; with a terminal, all output.
+    /// Data from standard output. With a terminal, this carries all output.
     Stdout(Bytes),
-    /// Data from its standard error.
     Stderr(Bytes),
-    /// It ended, after all its output. No event follows.
+    /// The command exited. This is always the last event.
     Exit(ExecExit),
 }
 
@@ -28,14 +27,14 @@ pub struct ExecSession {
     output: ExecOutput,
 }
 
-/// The half that sends to the command. Its methods are not cancel-safe: a frame sent in part breaks the session.
+/// The sending half of a session. Its methods are not cancel-safe: a partly sent frame corrupts the session.
 #[derive(Debug)]
 pub struct ExecInput {
     stream: WriteHalf<Stream>,
     buffer: BytesMut,
 }
 
-/// The half that receives from the command.
+/// The receiving half of a session.
 #[derive(Debug)]
 pub struct ExecOutput {
     stream: ReadHalf<Stream>,
@@ -51,15 +50,14 @@ impl ExecSession {
             output: ExecOutput { stream: read, buffer: BytesMut::new(), ended: false },
         }
     }
-    /// Splits into two halves for two tasks. A command whose output is not read stops reading its input.
+    /// Splits the session so that two tasks can use it. Read the output continuously, or the command may block and stop
+    /// reading its input.
     pub fn split(self) -> (ExecInput, ExecOutput) {
         (self.input, self.output)
     }
-    /// The half that sends to the command.
     pub fn input(&mut self) -> &mut ExecInput {
         &mut self.input
     }
-    /// The half that receives from the command.
     pub fn output(&mut self) -> &mut ExecOutput {
         &mut self.output
     }
@@ -69,42 +67,33 @@ impl ExecInput {
     pub(crate) async fn send(&mut self, frame: &Frame) -> io::Result<()> {
         write_frame(&mut self.stream, &mut self.buffer, frame).await
     }
-    /// Sends data to the command's standard input. Waits while the command does not read.
+    /// Sends data to the command's standard input, and waits if the command is not reading.
     ///
     /// # Errors
-    /// The connection is gone; [`ExecOutput::next`] may still say why.
+    /// Fails if the connection is closed. [`ExecOutput::next`] may still return the reason.
     pub async fn stdin(&mut self, data: impl Into<Bytes>) -> io::Result<()> {
         self.send(&Frame::Stdin(data.into())).await
     }
-    /// Ends the command's standard input (with a terminal: types ^D).
-    ///
-    /// # Errors
-    /// The connection is gone.
+    /// Closes the command's standard input. With a terminal, sends Ctrl-D.
     pub async fn close_stdin(&mut self) -> io::Result<()> {
         self.send(&Frame::StdinClosed).await
     }
-    /// Changes the size of the terminal.
-    ///
-    /// # Errors
-    /// The connection is gone.
+    /// Resizes the terminal.
     pub async fn resize(&mut self, size: Size) -> io::Result<()> {
         self.send(&Frame::Resize(size)).await
     }
-    /// Signals the command's process group; with a terminal, the foreground one. The signal follows all input sent
-    /// before.
-    ///
-    /// # Errors
-    /// The connection is gone.
+    /// Sends a signal to the command's process group, or to the terminal's foreground process group. The signal is
+    /// delivered after all input that was sent earlier.
     pub async fn signal(&mut self, number: u8) -> io::Result<()> {
         self.send(&Frame::Signal(number)).await
     }
 }
 
 impl ExecOutput {
-    /// The next event; `None` after [`Event::Exit`]. Cancel-safe.
+    /// Returns the next event, or `None` after [`Event::Exit`]. Cancel-safe.
     ///
     /// # Errors
-    /// The connection broke before the command ended, or the node does not speak the protocol.
+    /// Fails if the connection is lost before the command exits, or if the node violates the protocol.
     pub async fn next(&mut self) -> io::Result<Option<Event>> {
         if self.ended {
             return Ok(None);
@@ -118,20 +107,19 @@ impl ExecOutput {
             }
             Some(_) => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "the node sent a frame that only clients may send",
+                "protocol error: the node sent a client-only frame",
             )),
             None => Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "the node closed the connection before the command ended",
+                "the node closed the connection before the command exited",
             )),
         }
     }
 }
 
-/// Reads one frame; `None` when the stream ends between frames. Cancel-safe: data already read stays in `buffer`.
+/// Reads one frame. Returns `None` if the stream ends at a frame boundary.
 ///
-/// # Errors
-/// Reading fails, the stream ends inside a frame, or its bytes are not a frame.
+/// This is cancel-safe, because partly read data stays in `buffer`.
 pub async fn read_frame<R: AsyncRead + Unpin>(
     reader: &mut R,
     buffer: &mut BytesMut,
@@ -147,13 +135,13 @@ pub async fn read_frame<R: AsyncRead + Unpin>(
     }
 }
 
-/// A TLS record holds 16 KiB at most, so reading more at once gains nothing.
+/// A TLS record holds at most 16 KiB, so larger reads do not help.
 const READ_AHEAD: usize = 16 * 1024;
 
-/// Writes one frame, or several when the data is longer than a frame, and flushes. `scratch` is reused between calls.
+/// Writes a frame and flushes the writer. Large data is split across several frames. `scratch` is a reusable buffer.
 ///
 /// # Errors
-/// Writing fails, or a message is longer than a frame.
+/// Fails if the write fails, or if a control message does not fit in one frame.
 pub async fn write_frame<W: AsyncWrite + Unpin>(
     writer: &mut W,
     scratch: &mut BytesMut,

@@ -1,55 +1,51 @@
-//! The frames of `exec` (see [`ExecRequest`]): a pure codec, incremental and bounded.
+//! Incremental, size-limited codec for the frames of an `exec` session (see [`ExecRequest`]).
 //!
-//! A frame is one byte for its kind, four bytes for its length (big-endian), and the payload. Which side may send which
-//! kind is checked by both ends, not here.
+//! A frame consists of a one-byte kind, a four-byte big-endian length and the payload. The client and the node check
+//! which kinds their peer may send; the codec does not.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use stead_model::agent::{ExecExit, ExecRequest, Size};
 
-/// Longest payload, in bytes. Bounds the memory that a peer can make us use; larger data is sent as several frames.
+/// Maximum payload size, in bytes. This limits how much memory a peer can consume. Larger data is split across frames.
 pub const MAX_PAYLOAD: usize = 64 * 1024;
-/// Bytes before the payload: one for the kind, four for the length.
+/// Header size in bytes: one for the kind and four for the length.
 pub const HEADER: usize = 5;
 
-/// One frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// What to run (client, first).
+    /// The command to run. The client sends this first.
     Request(ExecRequest),
-    /// For the command's standard input (client).
+    /// Data for standard input, sent by the client.
     Stdin(Bytes),
-    /// From its standard output (node).
+    /// Data from standard output, sent by the node.
     Stdout(Bytes),
-    /// From its standard error (node).
+    /// Data from standard error, sent by the node.
     Stderr(Bytes),
-    /// Standard input ends (client).
+    /// End of standard input, sent by the client.
     StdinClosed,
-    /// New size of the terminal (client).
+    /// A new terminal size, sent by the client.
     Resize(Size),
-    /// Send a signal (client).
+    /// A signal for the command, sent by the client.
     Signal(u8),
-    /// How the command ended (node, last).
+    /// The exit status. The node sends this last.
     Exit(ExecExit),
 }
 
-/// A frame was refused.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
-    /// The length in the header, or of a message to be sent, is above [`MAX_PAYLOAD`].
-    #[error("exec frame of {length} bytes is longer than {MAX_PAYLOAD}")]
+    /// A received or outgoing payload is larger than [`MAX_PAYLOAD`].
+    #[error("exec frame of {length} bytes exceeds the limit of {MAX_PAYLOAD} bytes")]
     TooLong {
-        /// Length in bytes.
         length: usize,
     },
-    /// No such kind.
-    #[error("exec frame of unknown kind {0}")]
+    #[error("unknown exec frame kind {0}")]
     Kind(u8),
-    /// The payload does not fit the kind.
-    #[error("exec frame {what} is malformed")]
+    /// The payload is not valid for the frame's kind.
+    #[error("malformed {what} frame in exec session")]
     Payload {
-        /// Name of the kind.
+        /// The name of the frame kind.
         what: &'static str,
-        /// What the JSON parser says, when it was JSON.
+        /// The parse error, for JSON payloads.
         #[source]
         source: Option<serde_json::Error>,
     },
@@ -70,10 +66,10 @@ impl Frame {
     }
 }
 
-/// Takes one frame off the front of `buffer`; `None`, with the buffer unchanged, while the frame is incomplete.
+/// Removes one frame from the front of `buffer`. Returns `None` and consumes nothing if the frame is incomplete.
 ///
 /// # Errors
-/// The peer does not follow the protocol; the stream cannot be used any more.
+/// Fails if the peer violates the protocol. The stream is unusable afterwards.
 pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
     let Some((header, _)) = buffer.split_first_chunk::<HEADER>() else { return Ok(None) };
     let [kind, length @ ..] = *header;
@@ -107,10 +103,10 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
     Ok(Some(frame))
 }
 
-/// Appends a frame to `out`; data longer than [`MAX_PAYLOAD`] becomes several frames.
+/// Appends a frame to `out`. Data larger than [`MAX_PAYLOAD`] is split across several frames.
 ///
 /// # Errors
-/// [`FrameError::TooLong`] for a message (request, exit) that does not fit.
+/// Returns [`FrameError::TooLong`] if a request or exit message does not fit in one frame.
 pub fn encode(frame: &Frame, out: &mut BytesMut) -> Result<(), FrameError> {
     match frame {
         Frame::Stdin(data) | Frame::Stdout(data) | Frame::Stderr(data) => {

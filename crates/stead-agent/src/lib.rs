@@ -1,8 +1,8 @@
-//! The agent protocol: what both ends of the agent API share, its client, (feature `pki`) the per-cluster certificate
-//! authority, and (feature `files`) the tars that files travel in.
+//! The agent protocol and its client.
 //!
-//! Owns the transport (TLS both ways, HTTP/1.1, the frames of `exec`). Does not own the messages, which are in
-//! `stead_model::agent`, nor the server, which is in `stead-node`.
+//! This crate implements the transport: mutual TLS, HTTP/1.1 and the frames of `exec`. The `pki` feature adds the
+//! per-cluster certificate authority, and the `files` feature adds the tar archives used to copy files. The messages
+//! are defined in `stead_model::agent`, and the server is in `stead-node`.
 
 pub mod client;
 mod error;

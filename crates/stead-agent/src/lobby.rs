@@ -1,29 +1,30 @@
-//! Connections that have not proved yet who they are: only so many at a time, and none can keep another out.
+//! Limits the number of unauthenticated connections, so that one client cannot lock out the others.
 //!
-//! Owns which one makes way for a new one. Does not own the time limit of a handshake.
+//! This module decides which connection to evict when the limit is reached. The handshake timeout is left to the
+//! caller.
 
 use std::{collections::BTreeMap, net::IpAddr};
 use tokio::sync::oneshot;
 
-/// The connections of a listener that are still strangers, the oldest first.
+/// A listener's unauthenticated connections, oldest first.
 #[derive(Debug)]
 pub struct Lobby {
     size: usize,
     seats: Vec<(IpAddr, oneshot::Sender<()>)>,
 }
 
-/// A connection's place in a [`Lobby`], until this is dropped.
+/// A connection's permit in a [`Lobby`]. Dropping it releases the permit.
 #[derive(Debug)]
 pub struct Seat(oneshot::Receiver<()>);
 
 impl Lobby {
-    /// With room for `size` connections.
+    /// Creates a limiter for at most `size` connections.
     pub fn new(size: usize) -> Self {
         Self { size, seats: Vec::new() }
     }
 
-    /// Seats a connection. If there is no room, the oldest connection of the address that has most loses its seat: idle connections
-    /// take only their own sender's room.
+    /// Admits a connection. At the limit, this evicts the oldest connection of the address that has the most, so a
+    /// flood of idle connections displaces only its own sender.
     pub fn enter(&mut self, from: IpAddr) -> Seat {
         self.seats.retain(|(_, seat)| !seat.is_closed());
         if self.seats.len() >= self.size {
@@ -43,7 +44,7 @@ impl Lobby {
 }
 
 impl Seat {
-    /// The result of a handshake; none if the seat was lost before its end.
+    /// Runs a handshake. Returns `None` if the connection is evicted before the handshake completes.
     pub async fn during<T>(self, handshake: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -67,7 +68,7 @@ mod tests {
         let mut flood: Vec<Seat> = (0..5).map(|_| lobby.enter(stranger)).collect();
         assert!(is_kept(&mut first));
         assert_eq!(flood.iter_mut().map(is_kept).collect::<Vec<_>>(), [false, false, false, true, true]);
-        // One that has ended leaves its seat.
+        // A closed connection frees its permit.
         drop(first);
         let _second = lobby.enter(peer);
         assert!(is_kept(&mut flood[3]));

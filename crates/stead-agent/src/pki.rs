@@ -1,6 +1,6 @@
-//! The per-cluster certificate authority: ECDSA P-256, created by `up`, kept on the host and never on a node.
+//! The per-cluster certificate authority (ECDSA P-256). `up` creates it, and its key never leaves the host.
 //!
-//! Does not own files or the clock: PEM comes in and goes out as text, the time is an argument.
+//! This module does not access files or the clock: callers pass in PEM text and the current time.
 
 use crate::tls::{Identity, validity};
 use rcgen::{
@@ -15,49 +15,39 @@ use time::Duration;
 
 pub use time::OffsetDateTime;
 
-/// Longer than any cluster is expected to live; each new cluster gets a new CA.
+/// Longer than the expected lifetime of any cluster. Each new cluster gets a new CA.
 pub const CA_VALIDITY: Duration = Duration::days(3650);
-/// `up` renews a leaf certificate once [`renewal_due`] says so.
+/// `up` renews a leaf certificate when [`renewal_due`] returns true.
 pub const LEAF_VALIDITY: Duration = Duration::days(730);
-/// Certificates are valid from this long before they are issued: a node's clock may be slow.
+/// Certificates are backdated by this much, because a node's clock may be behind.
 pub const CLOCK_SKEW: Duration = Duration::hours(24);
 
-/// A certificate or key could not be made or read.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
-    /// A key could not be made.
-    #[error("cannot make a key for {subject}")]
+    #[error("cannot generate a private key for {subject}")]
     Generate {
-        /// Name of its owner.
         subject: String,
-        /// Why.
         #[source]
         source: rcgen::Error,
     },
-    /// A certificate could not be signed.
-    #[error("cannot sign the certificate of {subject}")]
+    #[error("cannot sign the certificate for {subject}")]
     Sign {
-        /// Name of its owner.
         subject: String,
-        /// Why.
         #[source]
         source: rcgen::Error,
     },
-    /// Certificate and key of the CA do not belong together.
-    #[error("certificate and key of the cluster's CA do not belong together")]
+    #[error("the cluster CA's certificate does not match its private key")]
     Mismatch(#[source] rustls::Error),
-    /// The CA's PEM is unusable.
-    #[error("cannot read the {what} of the cluster's CA")]
+    #[error("cannot parse the cluster CA's {what}")]
     Read {
-        /// `key`, `certificate`.
+        /// Either `key` or `certificate`.
         what: &'static str,
-        /// Why.
         #[source]
         source: rcgen::Error,
     },
 }
 
-/// A cluster's certificate authority, with its key.
+/// A cluster's certificate authority, including its private key.
 pub struct ClusterCa {
     certificate_pem: String,
     issuer: Issuer<'static, KeyPair>,
@@ -71,15 +61,12 @@ impl std::fmt::Debug for ClusterCa {
 }
 
 impl ClusterCa {
-    /// Creates a new CA.
-    ///
-    /// # Errors
-    /// The random source failed.
+    /// Generates a new self-signed CA.
     pub fn create(cluster: &ClusterName, now: OffsetDateTime) -> Result<Self, PkiError> {
         let subject = format!("Stead cluster {cluster}");
         let key = key(&subject)?;
         let mut params = params(&subject, now, CA_VALIDITY);
-        // Signs leaves only, no further authorities.
+        // The CA may sign only leaf certificates, not intermediate CAs.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(|source| PkiError::Sign { subject, source })?;
@@ -90,10 +77,7 @@ impl ClusterCa {
         })
     }
 
-    /// Loads an existing CA.
-    ///
-    /// # Errors
-    /// [`PkiError::Read`], [`PkiError::Mismatch`].
+    /// Loads an existing CA, and verifies that the certificate matches the key.
     pub fn from_pem(cluster: &ClusterName, certificate_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(key_pem).map_err(|source| PkiError::Read { what: "key", source })?;
         let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).map_err(|_| {
@@ -107,19 +91,15 @@ impl ClusterCa {
         Ok(Self { certificate_pem: certificate_pem.to_owned(), issuer, cluster: cluster.clone() })
     }
 
-    /// Its certificate, as PEM.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
-    /// Its key, as PEM (PKCS #8). A secret: file mode 0600.
+    /// Returns the private key as PKCS #8 PEM. Store it with file mode 0600.
     pub fn key_pem(&self) -> String {
         self.issuer.key().serialize_pem()
     }
 
-    /// A server's identity for a node: names `<node>` and `<node>.<cluster>`, and its addresses.
-    ///
-    /// # Errors
-    /// The random source failed.
+    /// Issues a server certificate for the names `<node>` and `<node>.<cluster>` and for the node's addresses.
     pub fn issue_node(
         &self,
         node: &NodeName,
@@ -137,10 +117,7 @@ impl ClusterCa {
         self.issue(&qualified, names, ExtendedKeyUsagePurpose::ServerAuth, now)
     }
 
-    /// A client's identity; `name` only informs people.
-    ///
-    /// # Errors
-    /// The random source failed.
+    /// Issues a client certificate. `name` is informational and is not used for authorization.
     pub fn issue_client(&self, name: &str, now: OffsetDateTime) -> Result<Identity, PkiError> {
         self.issue(name, Vec::new(), ExtendedKeyUsagePurpose::ClientAuth, now)
     }
@@ -170,7 +147,7 @@ impl ClusterCa {
     }
 }
 
-/// Whether a certificate should be renewed: half of its validity is over, or it is not valid yet, or it cannot be read.
+/// Returns true if the certificate is past half of its lifetime, is not yet valid or cannot be parsed.
 pub fn renewal_due(certificate_pem: &str, now: OffsetDateTime) -> bool {
     let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes());
     let Some(validity) = certificate.ok().and_then(|der| validity(&[der])) else { return true };
@@ -259,6 +236,6 @@ mod tests {
             assert_eq!(renewal_due(&leaf, at() + Duration::days(days)), due, "{days}");
         }
         assert!(!renewal_due(ca.certificate_pem(), at() + Duration::days(1000)));
-        assert!(renewal_due("nonsense", at()));
+        assert!(renewal_due("not a certificate", at()));
     }
 }

@@ -1,8 +1,8 @@
-//! Percent-encoding of query values (RFC 3986), both ways.
+//! Percent-encoding and decoding of URL query values (RFC 3986).
 
 use std::fmt::Write as _;
 
-/// Encodes one value. Unreserved characters and `/` stay (`/` is legal in a query, and most values are paths).
+/// Encodes a query value. Unreserved characters and `/` are kept: `/` is legal in a query, and most values are paths.
 pub fn encode(value: &str) -> String {
     let mut out = String::with_capacity(value.len());
     for byte in value.bytes() {
@@ -18,7 +18,7 @@ pub fn encode(value: &str) -> String {
     out
 }
 
-/// Decodes one value; `None` when an escape is malformed or the result is not UTF-8. `+` stays `+`.
+/// Decodes a query value, leaving `+` unchanged. Returns `None` for a malformed escape or invalid UTF-8.
 pub fn decode(value: &str) -> Option<String> {
     let digit = |b: u8| char::from(b).to_digit(16);
     let mut out = Vec::with_capacity(value.len());

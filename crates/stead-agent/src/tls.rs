@@ -1,7 +1,7 @@
-//! TLS of the agent API: TLS 1.3 only, with certificates of the cluster's CA on both sides.
+//! TLS configuration for the agent API: mutual TLS 1.3, with certificates from the cluster's CA.
 //!
-//! Both ends are Stead's, so older versions are not needed. Sessions are not resumed, so an expired certificate is
-//! refused at its next connection.
+//! Stead implements both ends, so older TLS versions are not needed. Session resumption is disabled, so an expired
+//! certificate is rejected on the next connection.
 
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
@@ -24,15 +24,13 @@ use stead_model::{NodeName, node::AgentSpec};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-/// Our certificate and key, and the CA that we trust, as PEM.
+/// A certificate, its private key and the trusted CA, all in PEM format.
 #[derive(Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// The cluster's CA.
     pub ca_pem: String,
-    /// Our certificate.
     pub certificate_pem: String,
-    /// Our key. A secret.
+    /// Secret; `Debug` does not print it.
     pub key_pem: String,
 }
 
@@ -47,7 +45,7 @@ impl std::fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// The form that a node spec contains.
+    /// Converts the identity to the form that is stored in a node spec.
     pub fn into_agent_spec(self, listen: SocketAddr) -> AgentSpec {
         let Self { ca_pem, certificate_pem, key_pem } = self;
         AgentSpec { listen, ca_pem, certificate_pem, key_pem }
@@ -64,31 +62,25 @@ impl From<&AgentSpec> for Identity {
     }
 }
 
-/// An identity cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A text is not PEM, or is PEM of something else.
+    /// The text is not PEM, or contains the wrong type of object.
     #[error("{what} is not valid PEM")]
     Pem {
-        /// `the CA certificate`, `the certificate`, `the key`.
+        /// One of `the CA certificate`, `the certificate` and `the key`.
         what: &'static str,
-        /// What the parser says.
         #[source]
         source: rustls_pki_types::pem::Error,
     },
-    /// The CA certificate cannot be a root of trust.
-    #[error("the CA certificate is unusable")]
+    #[error("cannot use the CA certificate as a trust anchor")]
     Ca(#[source] rustls::Error),
-    /// The verifier of client certificates cannot be built.
     #[error("the CA certificate cannot be used to verify clients")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
-    /// Certificate and key are unusable or do not belong together.
-    #[error("certificate and key are unusable")]
+    #[error("the certificate and private key are invalid or do not match")]
     Certificate(#[source] rustls::Error),
-    /// The certificate does not say when it is valid.
+    /// The certificate has no readable validity period.
     #[error("the certificate is malformed")]
     Validity,
-    /// The node's name cannot be in a certificate.
     #[error("{0:?} is not a valid server name")]
     Name(String),
 }
@@ -115,7 +107,7 @@ fn parse(identity: &Identity) -> Result<Parsed, TlsError> {
     Ok(Parsed { roots: Arc::new(roots), chain, key })
 }
 
-/// When the first certificate of a chain is valid, in seconds since 1970.
+/// Returns the validity period of the first certificate in a chain, in Unix seconds.
 pub(crate) fn validity(chain: &[CertificateDer<'_>]) -> Option<RangeInclusive<u64>> {
     let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
     let validity = certificate.validity();
@@ -124,11 +116,12 @@ pub(crate) fn validity(chain: &[CertificateDer<'_>]) -> Option<RangeInclusive<u6
     (!validity.is_empty()).then_some(validity)
 }
 
-/// A node's clock, as far as its own certificate allows. Whoever is root on the node may have set it to another decade, and the host must
-/// still get in.
+/// The node's clock, corrected to lie within the validity period of the node's certificate.
+///
+/// Root on the node can set the clock to any date, and the host must still be able to connect.
 #[derive(Debug)]
 struct NodeClock {
-    /// When the node's certificate is valid, in seconds since 1970.
+    /// The validity period of the node's certificate, in Unix seconds.
     validity: RangeInclusive<u64>,
 }
 
@@ -137,7 +130,7 @@ impl NodeClock {
         if self.validity.contains(&now_s) {
             return now_s;
         }
-        // Certificates that were made about when the node's was are valid in the middle of its time.
+        // Use the midpoint of the period. Certificates issued at about the same time as the node's are valid then.
         let (begin, end) = (self.validity.start(), self.validity.end());
         begin + end.saturating_sub(*begin) / 2
     }
@@ -150,10 +143,7 @@ impl TimeProvider for NodeClock {
     }
 }
 
-/// For the node: a client must present a certificate signed by the CA, valid now, with the client key usage.
-///
-/// # Errors
-/// The identity is unusable.
+/// Builds the node's server configuration. Clients must present a valid client certificate signed by the CA.
 pub fn server_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
     let Parsed { roots, chain, key } = parse(identity)?;
     let verifier =
@@ -170,10 +160,8 @@ pub fn server_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError>
     Ok(Arc::new(config))
 }
 
-/// For the client: trusts only certificates signed by the CA, with the server key usage and the name asked for.
-///
-/// # Errors
-/// The identity is unusable.
+/// Builds the client configuration. The server must present a server certificate for the requested name, signed by the
+/// CA.
 pub fn client_config(identity: &Identity) -> Result<Arc<ClientConfig>, TlsError> {
     let Parsed { roots, chain, key } = parse(identity)?;
     let verifier =
@@ -188,7 +176,7 @@ pub fn client_config(identity: &Identity) -> Result<Arc<ClientConfig>, TlsError>
     Ok(Arc::new(config))
 }
 
-/// A clock that stands still.
+/// A clock that always returns the same Unix time.
 #[derive(Debug)]
 struct At(u64);
 
@@ -198,11 +186,9 @@ impl TimeProvider for At {
     }
 }
 
-/// For a client that has no certificate yet: trusts servers whose certificate was signed by the CA, and shows none itself. `now_s` is the
-/// time in seconds since 1970, because a new machine's clock may say anything.
+/// Builds a configuration for a client that has no certificate yet. The client trusts servers signed by the CA.
 ///
-/// # Errors
-/// The CA certificate is unusable.
+/// The caller supplies the Unix time in `now_s`, because a new machine's clock may be wrong.
 pub fn visitor_config(ca_pem: &str, now_s: u64) -> Result<Arc<ClientConfig>, TlsError> {
     let mut roots = RootCertStore::empty();
     let ca = CertificateDer::from_pem_slice(ca_pem.as_bytes())
@@ -217,10 +203,8 @@ pub fn visitor_config(ca_pem: &str, now_s: u64) -> Result<Arc<ClientConfig>, Tls
     Ok(Arc::new(config))
 }
 
-/// For a server that such clients ask. Whoever they are: what they get is decided by what they say.
-///
-/// # Errors
-/// The identity is unusable.
+/// Builds a server configuration that does not request client certificates. The server must authorize each request by
+/// its contents.
 pub fn visited_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
     let Parsed { chain, key, .. } = parse(identity)?;
     let mut config = ServerConfig::builder_with_provider(provider())
@@ -234,20 +218,15 @@ pub fn visited_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError
     Ok(Arc::new(config))
 }
 
-/// Begins TLS on a connection to a node's server that is not its agent, and takes only this cluster's operators and nodes. The
-/// node is known by its address.
-///
-/// # Errors
-/// The identity is unusable, or one side refuses the other.
+/// Opens a mutual TLS connection to a service on a node other than its agent. The node's certificate is verified
+/// against its IP address.
 pub async fn connect(identity: &Identity, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::IpAddress(stream.peer_addr()?.ip().into());
     TlsConnector::from(client_config(identity).map_err(io::Error::other)?).connect(name, stream).await
 }
 
-/// The name a node's certificate must carry.
-///
-/// # Errors
-/// [`TlsError::Name`], which cannot happen: a [`NodeName`] is a DNS label.
+/// Returns the name that a node's certificate must contain. This does not fail in practice, because a [`NodeName`] is a
+/// DNS label.
 pub fn server_name(node: &NodeName) -> Result<ServerName<'static>, TlsError> {
     ServerName::try_from(node.as_str().to_owned()).map_err(|_| TlsError::Name(node.to_string()))
 }

@@ -1,4 +1,4 @@
-//! The same client for programs that are not async: it runs its own runtime on the calling thread.
+//! A blocking wrapper around the async client. It runs its own runtime on the calling thread.
 //!
 //! ```no_run
 //! use stead_incus::{Dialect, Endpoint, blocking::Client};
@@ -16,46 +16,37 @@ use serde::de::DeserializeOwned;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
-/// A client that blocks. Connections are kept between calls.
+/// A blocking client. Connections are reused across calls.
 #[derive(Debug)]
 pub struct Client {
-    // Declared before the runtime, so that it is dropped first: its connections need the runtime to close.
+    // Declared before the runtime so that it is dropped first. Its connections need the runtime to close.
     client: crate::Client,
     runtime: Runtime,
 }
 
 impl Client {
-    /// As [`crate::Client::new`].
+    /// Blocking version of [`crate::Client::new`].
     ///
     /// # Errors
-    /// The identity is unusable, or the runtime cannot be started.
+    /// Fails if the identity is invalid or the runtime cannot be started.
     pub fn new(dialect: Dialect, endpoint: Endpoint) -> Result<Self, Error> {
         Ok(Self { runtime: runtime()?, client: crate::Client::new(dialect, endpoint)? })
     }
-    /// As [`crate::Client::discover`].
-    ///
-    /// # Errors
-    /// As [`crate::Client::discover`] and [`Self::new`].
+    /// Blocking version of [`crate::Client::discover`].
     pub fn discover(endpoint: Endpoint) -> Result<Self, Error> {
         let runtime = runtime()?;
         let client = runtime.block_on(crate::Client::discover(endpoint))?;
         Ok(Self { runtime, client })
     }
-    /// Runs a future of the async client to its end.
+    /// Runs an async closure with the underlying client, and blocks until it completes.
     pub fn block<T>(&self, work: impl AsyncFnOnce(&crate::Client) -> T) -> T {
         self.runtime.block_on(work(&self.client))
     }
-    /// As [`crate::Client::fetch`].
-    ///
-    /// # Errors
-    /// As [`crate::Client::fetch`].
+    /// Blocking version of [`crate::Client::fetch`].
     pub fn fetch<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Error> {
         self.block(async |c| c.fetch(request).await)
     }
-    /// As [`crate::Client::run`].
-    ///
-    /// # Errors
-    /// As [`crate::Client::run`].
+    /// Blocking version of [`crate::Client::run`].
     pub fn run(&self, request: &Request, timeout: Duration) -> Result<Option<OperationStatus>, Error> {
         self.block(async |c| c.run(request, timeout).await)
     }

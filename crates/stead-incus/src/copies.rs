@@ -1,21 +1,22 @@
-//! Folders that failed copies leave in btrfs pools.
+//! Finds and removes the temporary directories that interrupted migrations leave in btrfs pools.
 //!
-//! Both engines send and receive btrfs volumes in folders `migration.NUMBER` beside the instances, and remove them when the
-//! copy ends (internal/server/storage/drivers/driver_btrfs_volumes.go); a killed daemon removes none.
+//! Both engines send and receive btrfs volumes through directories named `migration.NUMBER`, next to the instances
+//! (internal/server/storage/drivers/driver_btrfs_volumes.go). These remain if the daemon is killed during a migration.
 
-/// What a pool keeps its volumes in, and such folders beside them.
+/// The directories of a pool that contain volumes and may contain migration directories.
 pub const PARENTS: [&str; 3] = ["containers", "virtual-machines", "custom"];
 
-/// Whether a folder has the name of one that was made for a copy. No instance can have it: `migration.1_web` is the instance
-/// `web` of a project.
+/// Returns whether `path` is named like a migration directory. No instance can match: `migration.1_web`, for example,
+/// is the instance `web` in the project `migration.1`.
 pub fn is_of_a_copy(path: &str) -> bool {
     let number = path.rsplit('/').next().and_then(|name| name.strip_prefix("migration."));
     number.is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// The commands that delete such a folder: its subvolumes, the inner ones first, then itself.
+/// Returns the commands that delete a migration directory: first its subvolumes, innermost first, then the directory
+/// itself.
 pub fn removal(path: &str) -> [Vec<&str>; 2] {
-    // 256 is the inode of a subvolume's root.
+    // The root of a btrfs subvolume always has inode number 256.
     let find = ["find", path, "-depth", "-mindepth", "1", "-type", "d", "-inum", "256"];
     let delete = ["-exec", "btrfs", "subvolume", "delete", "{}", ";"];
     [[&find[..], &delete].concat(), vec!["rm", "-rf", "--one-file-system", "--", path]]

@@ -1,19 +1,18 @@
-//! Where the API of Incus 6 and that of LXD 5.0 differ. What is known of the engines beside their API is in
-//! [`EngineFacts`].
+//! Differences between the APIs of Incus 6 and LXD 5.0. Differences outside the API are in [`EngineFacts`].
 
 use stead_model::{EngineFacts, EngineKind};
 
-/// One of the two engines. They share nearly all of the API; this type holds the differences.
+/// An API dialect. Incus and LXD share nearly all of their API, and this type describes the differences.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Dialect {
     /// Incus 6 and later.
     Incus,
-    /// LXD 5.0 (the last one Debian packages).
+    /// LXD 5.0, the last version that Debian packages.
     Lxd,
 }
 
 impl Dialect {
-    /// How an engine of this kind is spoken to; `None` for one with another API, or no engine.
+    /// Returns the dialect of an engine, or `None` if the engine is neither Incus nor LXD.
     pub fn of(kind: EngineKind) -> Option<Self> {
         match kind {
             EngineKind::None | EngineKind::Kubernetes => None,
@@ -21,24 +20,24 @@ impl Dialect {
             EngineKind::Lxd => Some(Self::Lxd),
         }
     }
-    /// The row of the engine that speaks it: where it keeps its state, its sockets.
+    /// Returns the engine's static properties, such as its state directory and socket paths.
     pub fn facts(self) -> &'static EngineFacts {
         match self {
             Self::Incus => &EngineFacts::INCUS,
             Self::Lxd => &EngineFacts::LXD,
         }
     }
-    /// The engine's state directory.
+    /// Returns the engine's state directory.
     #[deprecated = "use `facts().directory`"]
     pub fn directory(self) -> &'static str {
         self.facts().directory
     }
-    /// The possible paths of the engine's unix socket, most likely first.
+    /// Returns the possible paths of the engine's Unix socket, most likely first.
     #[deprecated = "use `facts().sockets`"]
     pub fn sockets(self) -> &'static [&'static str] {
         self.facts().sockets
     }
-    /// The field of `POST /1.0/certificates` that carries a trust token.
+    /// Returns the field of `POST /1.0/certificates` that carries a trust token.
     #[deprecated = "use `requests::certificates::add_own`, which works for both engines"]
     pub fn trust_token_field(self) -> &'static str {
         match self {
@@ -46,36 +45,36 @@ impl Dialect {
             Self::Lxd => "password",
         }
     }
-    /// The program of the engine's stock client.
+    /// Returns the name of the engine's command-line client.
     pub fn client(self) -> &'static str {
         match self {
             Self::Incus => "incus",
             Self::Lxd => "lxc",
         }
     }
-    /// Value of `protocol` in a request to fetch an image from a server of this kind.
+    /// Returns the `protocol` value for fetching an image from a server of this engine.
     pub fn image_protocol(self) -> &'static str {
         match self {
             Self::Incus => "incus",
             Self::Lxd => "lxd",
         }
     }
-    /// The public image server that its stock client calls `images`.
+    /// Returns the URL of the `images` remote in the engine's command-line client.
     pub fn image_server(self) -> &'static str {
         match self {
             Self::Incus => "https://images.linuxcontainers.org",
             Self::Lxd => "https://images.lxd.canonical.com",
         }
     }
-    /// Field of `PUT /1.0/cluster` that carries the join token. LXD 5.0 has no such field and accepts the token as the
-    /// trust password.
+    /// Returns the field of `PUT /1.0/cluster` that carries the join token. LXD 5.0 has no token field, and accepts the
+    /// token as the trust password.
     pub fn join_token_field(self) -> &'static str {
         match self {
             Self::Incus => "cluster_token",
             Self::Lxd => "cluster_password",
         }
     }
-    /// Name of one of the engine's own headers.
+    /// Returns the engine-specific name of an HTTP header.
     pub(crate) fn header(self, header: Header) -> &'static str {
         match (self, header) {
             (Self::Incus, Header::Uid) => "X-Incus-uid",
@@ -99,19 +98,16 @@ impl Dialect {
 /// HTTP headers whose names differ between the engines; see [`Dialect::header`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Header {
-    /// User id of a file's owner.
     Uid,
-    /// Group id of a file.
     Gid,
-    /// Permissions of a file.
     Mode,
-    /// Kind of a file: `file`, `directory`, `symlink`.
+    /// The file type: `file`, `directory` or `symlink`.
     Kind,
-    /// How a file is written: `overwrite`, `append`.
+    /// The write mode: `overwrite` or `append`.
     Write,
-    /// File name of an image.
+    /// The file name of an uploaded image.
     FileName,
-    /// Properties of an image, as a query string.
+    /// The properties of an uploaded image, encoded as a query string.
     Properties,
 }
 

@@ -1,40 +1,40 @@
-//! The JSON envelope around every answer.
+//! Parses the JSON envelope that wraps every API response.
 
 use serde::Deserialize;
 use serde_json::Value;
 
-/// A parsed answer.
+/// A parsed response.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Envelope {
-    /// The request is done; the value is the `metadata` field.
+    /// The request completed. The value is the response's `metadata` field.
     Sync(Value),
-    /// The server began an operation.
+    /// The server started a background operation.
     Async {
-        /// `/1.0/operations/<uuid>`.
+        /// The operation's URL path: `/1.0/operations/<uuid>`.
         operation: String,
-        /// The operation's state when it began.
+        /// The operation's initial state.
         metadata: Value,
     },
-    /// The server refused the request.
+    /// The request failed.
     Error {
-        /// The engine's code, the same as the HTTP status.
+        /// The engine's error code, which equals the HTTP status code.
         code: u16,
-        /// The engine's error text.
+        /// The engine's error message.
         message: String,
     },
 }
 
-/// The bytes are not an envelope.
+/// A response is not a valid envelope.
 #[derive(Debug, thiserror::Error)]
 pub enum EnvelopeError {
-    /// Not JSON, or JSON without the fields of an envelope.
-    #[error("answer is not the engine's JSON")]
+    /// The response is not JSON, or lacks the envelope's fields.
+    #[error("the response is not a valid JSON envelope")]
     Json(#[source] serde_json::Error),
     /// `type` is not `sync`, `async` or `error`.
-    #[error("answer has the unknown type {0:?}")]
+    #[error("unknown response type {0:?}")]
     Type(String),
-    /// An asynchronous answer that names no operation.
-    #[error("answer is of the type async but names no operation")]
+    /// The response should have named a background operation, but did not.
+    #[error("the response does not name a background operation")]
     NoOperation,
 }
 
@@ -52,10 +52,7 @@ struct Raw {
     metadata: Value,
 }
 
-/// Parses an answer. Does not panic on any input.
-///
-/// # Errors
-/// [`EnvelopeError`] when the bytes are not an envelope.
+/// Parses a response body. Never panics, whatever the input.
 pub fn parse(bytes: &[u8]) -> Result<Envelope, EnvelopeError> {
     let raw: Raw = serde_json::from_slice(bytes).map_err(EnvelopeError::Json)?;
     match raw.kind.as_str() {

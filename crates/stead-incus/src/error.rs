@@ -1,207 +1,207 @@
-//! What can go wrong between a request and its answer.
+//! The client's error type, and predicates that classify errors for retries.
 
 use crate::{Dialect, Feature, envelope::EnvelopeError};
 use std::{io, time::Duration};
 use stead_model::Failure;
 
-/// A request failed. Every variant names the request (method and path) or the operation.
+/// A request failed. Error messages name the request's method and path, or the endpoint.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The connection could not be made.
+    /// The connection could not be established.
     #[error("cannot connect to {endpoint}")]
     Connect {
-        /// Socket path or address.
+        /// The socket path or network address.
         endpoint: String,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// A certificate or key is unusable.
+    /// A certificate or key is invalid.
     #[error("cannot use {what}")]
     Tls {
-        /// The certificate or key, as in "the client key's PEM".
+        /// Describes the invalid certificate or key.
         what: &'static str,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The server showed another certificate than expected.
-    #[error("{endpoint} shows the certificate {found}, not {expected}")]
+    /// The server's certificate does not match the pinned certificate.
+    #[error("certificate mismatch: {endpoint} presented {found}, expected {expected}")]
     Fingerprint {
-        /// Address of the server.
+        /// The server's address.
         endpoint: String,
-        /// SHA-256 of the expected certificate, hexadecimal.
+        /// The SHA-256 fingerprint of the pinned certificate, in hexadecimal.
         expected: String,
-        /// SHA-256 of the certificate it showed, hexadecimal.
+        /// The SHA-256 fingerprint of the presented certificate, in hexadecimal.
         found: String,
     },
-    /// The request cannot be expressed in HTTP.
-    #[error("{request} cannot be sent as a request")]
+    /// The request contains an invalid URL or header.
+    #[error("{request} is not a valid HTTP request")]
     Request {
-        /// Method and path.
+        /// The request's method and path.
         request: String,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: http::Error,
     },
-    /// The connection broke before the answer was complete.
-    #[error("{request} failed: the connection broke")]
+    /// The connection was lost before the response was complete.
+    #[error("{request} failed: connection lost")]
     Http {
-        /// Method and path.
+        /// The request's method and path.
         request: String,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: hyper::Error,
     },
-    /// The answer did not come in time.
-    #[error("{request} got no answer within {} ms", after.as_millis())]
+    /// The request or its operation timed out.
+    #[error("{request} timed out after {} ms", after.as_millis())]
     Timeout {
-        /// Method and path.
+        /// The request's method and path.
         request: String,
-        /// The time limit.
+        /// The timeout that expired.
         after: Duration,
     },
-    /// The answer is not the engine's envelope.
-    #[error("{request} got an answer that is not from Incus or LXD")]
+    /// The response is not a valid JSON envelope.
+    #[error("the response to {request} is not an Incus or LXD API response")]
     Envelope {
-        /// Method and path.
+        /// The request's method and path.
         request: String,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: EnvelopeError,
     },
-    /// The engine refused.
-    #[error("{request} was refused ({code}): {message}")]
+    /// The server responded with an error.
+    #[error("{request} failed ({code}): {message}")]
     Api {
-        /// Method and path.
+        /// The request's method and path.
         request: String,
         /// The HTTP status code.
         code: u16,
-        /// The engine's error text.
+        /// The engine's error message.
         message: String,
     },
-    /// An operation began and failed.
-    #[error("the operation of {request} failed ({code}): {message}")]
+    /// A background operation started and then failed.
+    #[error("the operation started by {request} failed ({code}): {message}")]
     Operation {
-        /// Request that began the operation.
+        /// The request that started the operation.
         request: String,
-        /// 400 failed, 401 cancelled.
+        /// 400 if the operation failed, or 401 if it was cancelled.
         code: u16,
-        /// The engine's error text.
+        /// The engine's error message.
         message: String,
     },
-    /// The answer lacks a field or has it in another type.
-    #[error("the answer to {request} does not have the expected shape")]
+    /// A field in the response is missing or has the wrong type.
+    #[error("cannot decode the response to {request}")]
     Shape {
-        /// Method and path.
+        /// The request's method and path.
         request: String,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: serde_json::Error,
     },
-    /// The engine is too old for this feature.
-    #[error("{feature} needs the API extension {extension}, which the server at {endpoint} lacks")]
+    /// The server is too old to support a required feature.
+    #[error("{feature} requires the API extension {extension}, which the server at {endpoint} does not support")]
     Extension {
-        /// The feature the request needs.
+        /// The required feature.
         feature: Feature,
-        /// Its name in `api_extensions`.
+        /// The feature's name in `api_extensions`.
         extension: &'static str,
-        /// Socket path or address.
+        /// The socket path or network address.
         endpoint: String,
     },
-    /// No version of this engine has this feature.
+    /// No version of this engine supports a required feature.
     #[error("{dialect} does not support {feature}")]
     Never {
-        /// The feature the request needs.
+        /// The required feature.
         feature: Feature,
-        /// The engine.
+        /// The server's engine.
         dialect: Dialect,
     },
-    /// Somebody else changed the object since its ETag was read.
-    #[error("{request} was refused: somebody else changed the object since it was read")]
+    /// The object was modified after its ETag was read.
+    #[error("{request} failed: the object was modified by another client after it was read")]
     Changed {
-        /// Method and path.
+        /// The request's method and path.
         request: String,
     },
-    /// The answer is longer than the request allowed.
-    #[error("the answer to {request} is longer than {limit_bytes} bytes")]
+    /// The response exceeds the request's size limit.
+    #[error("the response to {request} exceeds the limit of {limit_bytes} bytes")]
     TooLong {
-        /// Method and path.
+        /// The request's method and path.
         request: String,
-        /// The length limit.
+        /// The size limit, in bytes.
         limit_bytes: u64,
     },
-    /// The answer lacks the ETag that a later change needs.
-    #[error("the answer to {request} has no ETag")]
+    /// The response has no ETag, which is needed to update the object.
+    #[error("the response to {request} has no ETag")]
     NoETag {
-        /// Method and path.
+        /// The request's method and path.
         request: String,
     },
-    /// The server no longer knows the operation: it ended more than five seconds ago, or the server was restarted in
-    /// the middle of it. Look at the object it worked on to learn whether it succeeded.
-    #[error("the outcome of {request} is unknown: the server no longer knows the operation {operation}")]
+    /// The server has no record of the operation, because it finished more than five seconds ago or the server
+    /// restarted. Inspect the affected object to find out whether the operation succeeded.
+    #[error("the outcome of {request} is unknown: the server no longer has a record of operation {operation}")]
     OutcomeUnknown {
-        /// Request that began the operation.
+        /// The request that started the operation.
         request: String,
-        /// `/1.0/operations/<uuid>`.
+        /// The operation's URL path: `/1.0/operations/<uuid>`.
         operation: String,
-        /// Whether the server was unreachable at some time since.
+        /// Whether the server was unreachable at any point during the wait.
         interrupted: bool,
     },
-    /// A websocket broke, or the server did not speak the protocol.
+    /// A WebSocket connection was lost, or the server violated the protocol.
     #[error("{request} was interrupted")]
     WebSocket {
-        /// Method and path.
+        /// The request's method and path.
         request: String,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: Box<tokio_tungstenite::tungstenite::Error>,
     },
-    /// The answer to `GET /1.0/metrics` is not in the OpenMetrics format.
-    #[error("the answer to {request} is not in the OpenMetrics format")]
+    /// The response to `GET /1.0/metrics` is not in the OpenMetrics format.
+    #[error("the response to {request} is not in the OpenMetrics format")]
     Metrics {
-        /// Method and path.
+        /// The request's method and path.
         request: String,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: crate::metrics::MetricsError,
     },
-    /// The file that an answer is written to cannot be written.
+    /// A download cannot be written to its destination file.
     #[error("cannot write {path}")]
     Write {
-        /// The file.
+        /// The destination file.
         path: String,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The runtime of the blocking client cannot be started.
-    #[error("cannot start the client's runtime")]
+    /// The blocking client cannot start its async runtime.
+    #[error("cannot start the async runtime")]
     Runtime {
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The client cannot go on: the subject lacks what the call needs.
+    /// The client cannot continue, because the server or its response does not meet a precondition.
     #[error("{subject} {why}")]
     Refused {
-        /// Request or endpoint, the subject of the message.
+        /// The request or endpoint that the message is about.
         subject: String,
-        /// The predicate of the message, as in "does not listen on the network".
+        /// The rest of the message, such as "does not listen on the network".
         why: &'static str,
     },
-    /// A file that was to be sent cannot be read.
-    #[error("cannot read {path} to send it")]
+    /// A file to upload cannot be read.
+    #[error("cannot read {path} for upload")]
     File {
-        /// The file.
+        /// The file to upload.
         path: String,
-        /// The cause.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
-/// What engines say of a state that passes.
+/// Engine error messages that indicate a transient condition.
 const PASSING: [&str; 9] = [
     "database is locked",
     "cannot start a transaction within a transaction",
@@ -214,7 +214,7 @@ const PASSING: [&str; 9] = [
     "is shutting down",
 ];
 
-/// What engines say when they cannot reach the cluster's database.
+/// Engine error messages that indicate that the cluster database is unavailable.
 const UNREADY: [&str; 5] = [
     "isn't ready yet",
     "is starting up",
@@ -223,11 +223,12 @@ const UNREADY: [&str; 5] = [
     "Failed to begin transaction",
 ];
 
-/// Never bad input by itself: what the caller of a command named and what Stead chose look alike here.
+/// Never classified as bad input, because the client cannot distinguish values given by the user from values chosen by
+/// Stead.
 impl Failure for Error {}
 
 impl Error {
-    /// The engine's code, when it refused or an operation failed.
+    /// Returns the engine's error code, if the server rejected the request or an operation failed.
     pub fn code(&self) -> Option<u16> {
         match self {
             Self::Api { code, .. } | Self::Operation { code, .. } => Some(*code),
@@ -235,38 +236,38 @@ impl Error {
             _ => None,
         }
     }
-    /// Whether the object asked about does not exist.
+    /// Returns whether the requested object does not exist.
     pub fn is_not_found(&self) -> bool {
         self.code() == Some(404)
     }
-    /// Whether an object of that name exists already (409), or the object has changed since it was read (412).
+    /// Returns whether the name is already in use (409), or the object was modified after it was read (412).
     pub fn is_conflict(&self) -> bool {
         matches!(self.code(), Some(409 | 412))
     }
-    /// Whether the server lacks a feature the request needs.
+    /// Returns whether the server does not support a required feature.
     pub fn is_missing_extension(&self) -> bool {
         matches!(self, Self::Extension { .. } | Self::Never { .. })
     }
-    /// Whether the engine is busy with the instance. It may be busy without a visible operation
-    /// (internal/server/instance/operationlock of both engines); the request may succeed later.
+    /// Returns whether another operation holds the instance's lock, in which case a retry may succeed. The lock can be
+    /// held without a visible operation (internal/server/instance/operationlock in both engines).
     pub fn is_busy(&self) -> bool {
         matches!(self, Self::Api { message, .. } | Self::Operation { message, .. } if message.contains("is busy running"))
     }
-    /// Whether the cluster considers a member offline that the request needs (cmd/incusd/instance_post.go and
-    /// lxd/instance_post.go). After a restart of the member's daemon this may last until the next heartbeat, although
-    /// the member answers.
+    /// Returns whether the request needs a member that the cluster considers offline (cmd/incusd/instance_post.go,
+    /// lxd/instance_post.go). After a daemon restart, a reachable member can stay offline until the next heartbeat.
     pub fn is_offline(&self) -> bool {
         let endings = ["is offline", "is currently offline"];
         matches!(self, Self::Api { message, .. } | Self::Operation { message, .. } if endings.iter().any(|e| message.ends_with(e)))
     }
-    /// Whether the engine has answered that it will not do this: the same request comes to the same end until something else is
-    /// changed. Engines answer 400 to some wrong options and 500 to others, so every answer is one that does not say itself
-    /// that it will pass.
+    /// Returns whether the engine rejected the request permanently, so that an identical retry will fail too.
+    ///
+    /// The engines return 400 for some invalid options and 500 for others. Every error response therefore counts as
+    /// permanent unless it is known to be transient.
     pub fn is_refusal(&self) -> bool {
         self.code().is_some() && !self.is_passing()
     }
-    /// Whether the engine could not do it now, as opposed to ever: it starts or ends, is busy, or its database is (both engines
-    /// try such again themselves for a while: internal/server/db/query/retry.go).
+    /// Returns whether the error is transient: the engine is starting, stopping or busy, or its database is busy. Both
+    /// engines also retry database errors internally (internal/server/db/query/retry.go).
     fn is_passing(&self) -> bool {
         let (Self::Api { code, message, .. } | Self::Operation { code, message, .. }) = self else {
             return false;
@@ -276,7 +277,8 @@ impl Error {
             || matches!(code, 408 | 429 | 502..=504)
             || PASSING.iter().any(|sign| message.contains(sign))
     }
-    /// Whether the engine is starting, or its cluster has no majority. Neither engine has a distinct code for it.
+    /// Returns whether the engine is starting or its cluster has lost quorum. Neither engine has an error code for
+    /// this.
     pub fn is_unready(&self) -> bool {
         match self {
             Self::Api { code, message, .. } => {
@@ -286,12 +288,12 @@ impl Error {
             _ => false,
         }
     }
-    /// Whether a member that was to be evacuated or restored is so already.
+    /// Returns whether an evacuation or restore failed because the member is already in that state.
     pub fn is_done_already(&self) -> bool {
         matches!(self, Self::Api { message, .. } | Self::Operation { message, .. }
             if ["is already evacuated", "is already restored"].iter().any(|words| message.ends_with(words)))
     }
-    /// Whether the server did not answer: no connection, a broken connection, or a timeout.
+    /// Returns whether the server was unreachable: the connection failed, was lost or timed out.
     pub fn is_silence(&self) -> bool {
         matches!(self, Self::Connect { .. } | Self::Http { .. } | Self::Timeout { .. })
     }

@@ -1,7 +1,7 @@
-//! Events of a server, over a websocket that is reopened when it breaks.
+//! Streams a server's events over a WebSocket, and reconnects when the connection is lost.
 //!
-//! A server sends events only to current subscribers, so the order matters: subscribe, then list, then act. Events may
-//! be lost while the connection is broken; [`Delivery::Reconnected`] reports this, and the caller must list again.
+//! The server sends events only to current subscribers, so subscribe first, then list the objects, then act. Events can
+//! be lost while disconnected. [`Delivery::Reconnected`] signals this, and the caller must then list the objects again.
 //!
 //! ```no_run
 //! # async fn example(client: stead_incus::Client) -> Result<(), stead_incus::Error> {
@@ -28,33 +28,33 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_tungstenite::tungstenite::Message;
 
-/// The servers send a ping every ten seconds; after three missing pings the server counts as gone.
+/// Servers send a ping every ten seconds. After three missed pings, the connection is considered dead.
 const SILENCE: Duration = Duration::from_secs(35);
-/// Pause between attempts to reach a server that does not answer: it may be starting.
+/// Delay before retrying an unreachable server, which may be starting.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
 
-/// The events to subscribe to.
+/// Selects the events to subscribe to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventFilter {
-    /// Project whose events are sent; none for all projects.
+    /// The project to watch, or `None` for all projects.
     pub project: Option<String>,
-    /// Kinds of events; empty for all that the client may see.
+    /// The event types to receive. If empty, the client receives every type that it is allowed to see.
     pub kinds: Vec<EventKind>,
-    /// How long [`Events::next`] tries to reach an unreachable server before it fails.
+    /// How long [`Events::next`] tries to reconnect to an unreachable server.
     pub patience: Duration,
 }
 
 impl EventFilter {
-    /// Events of all projects. [`Events::next`] waits up to five minutes for a server that restarts.
+    /// Selects events of the given types in all projects, with a reconnect timeout of five minutes.
     pub fn of(kinds: impl Into<Vec<EventKind>>) -> Self {
         Self { project: None, kinds: kinds.into(), patience: Duration::from_secs(300) }
     }
-    /// Lifecycle events (objects created, changed and deleted) of all projects.
+    /// Selects lifecycle events in all projects. These report objects being created, changed and deleted.
     pub fn lifecycle() -> Self {
         Self::of([EventKind::Lifecycle])
     }
 
-    /// The request that opens the subscription.
+    /// Returns the request that opens the subscription.
     pub fn request(&self) -> Request {
         let kinds: Vec<&str> = self.kinds.iter().filter_map(|k| k.as_str()).collect();
         let request = match &self.project {
@@ -65,12 +65,12 @@ impl EventFilter {
     }
 }
 
-/// What [`Events::next`] returns.
+/// An item returned by [`Events::next`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Delivery {
     /// The next event.
     Event(Box<Event>),
-    /// The connection broke and was reopened. Events in between are lost: list again.
+    /// The connection was lost and reopened. Events may have been missed, so list the objects again.
     Reconnected,
 }
 
@@ -88,7 +88,7 @@ pub struct Events {
 }
 
 impl Client {
-    /// Subscribes to events from now on.
+    /// Subscribes to future events.
     pub async fn events(&self, filter: EventFilter) -> Result<Events, Error> {
         let request = filter.request();
         let socket = self.websocket(&request, "events").await?;
@@ -97,11 +97,11 @@ impl Client {
 }
 
 impl Events {
-    /// The next event, or a notice that some may have been missed. Cancel-safe.
+    /// Returns the next event, or a notice that events may have been missed. Cancel-safe.
     ///
     /// # Errors
-    /// The server was unreachable for as long as the filter's patience, or it refused. [`Error::Shape`] for an event
-    /// that cannot be parsed; later events can still be read.
+    /// Fails if the server rejects the subscription or stays unreachable for the filter's reconnect timeout. Returns
+    /// [`Error::Shape`] for a malformed event; later events can still be read.
     pub async fn next(&mut self) -> Result<Delivery, Error> {
         loop {
             let Some(socket) = &mut self.socket else {
@@ -112,7 +112,7 @@ impl Events {
                 Ok(Some(Ok(Message::Text(text)))) => return self.read(text.as_bytes()),
                 Ok(Some(Ok(Message::Binary(bytes)))) => return self.read(&bytes),
                 Ok(Some(Ok(Message::Close(_)) | Err(_)) | None) | Err(_) => self.socket = None,
-                // The library answers a ping when it is asked for the next message.
+                // The WebSocket library replies to pings during the next read.
                 Ok(Some(Ok(_))) => {}
             }
         }
@@ -139,17 +139,14 @@ impl Events {
     }
 }
 
-/// Whether the error is temporary: the server is stopping or starting, so it does not answer or says it is not ready.
+/// Returns whether the error may be caused by a server that is stopping or starting.
 fn may_pass(error: &Error) -> bool {
     error.is_silence()
         || matches!(error, Error::WebSocket { .. })
         || error.code().is_some_and(|code| code >= 500)
 }
 
-/// Parses one event.
-///
-/// # Errors
-/// The JSON is not an event.
+/// Parses one event from JSON.
 pub fn parse(json: &[u8]) -> Result<Event, serde_json::Error> {
     serde_json::from_slice(json)
 }

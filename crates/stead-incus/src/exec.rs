@@ -1,6 +1,7 @@
-//! Commands in instances, with their streams: one websocket each for standard input, output and error, or one for a
-//! terminal, and one for control. The control websocket is the command's lease: when it breaks, the server kills the
-//! command.
+//! Runs commands in instances and streams their input and output.
+//!
+//! A command uses one WebSocket each for standard input, output and error, or a single one for a terminal. It also has
+//! a control WebSocket; the server kills the command when that connection closes.
 
 use crate::{
     Client, Error, Operation,
@@ -21,73 +22,75 @@ use tokio::{
 };
 use tokio_tungstenite::tungstenite::{self, Message};
 
-/// Standard input is sent in pieces of this size.
+/// Chunk size for standard input, in bytes.
 const CHUNK: usize = 32 * 1024;
-/// How long a server may take to report the exit code of a command that has ended.
+/// How long to wait for the exit code after the control connection closes.
 const LAST_WORD: Duration = Duration::from_secs(60);
-/// Longer than any command runs: ten years.
+/// An effectively infinite timeout: ten years.
 const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// A running command. Different tasks can use its parts. Standard output and error must be read, or the command blocks.
+/// A running command. Its parts can be moved to separate tasks. The command blocks unless its output is read.
 #[derive(Debug)]
 pub struct Exec {
-    /// Standard input, or the terminal's.
+    /// Standard input, or terminal input.
     pub stdin: ExecInput,
-    /// Standard output, or the terminal's.
+    /// Standard output, or terminal output.
     pub stdout: ExecOutput,
-    /// Standard error; none with a terminal.
+    /// Standard error, or `None` if the command has a terminal.
     pub stderr: Option<ExecOutput>,
-    /// Signals, and the terminal's size.
+    /// Sends signals and resizes the terminal.
     pub control: ExecControl,
     /// Waits for the command's exit code.
     pub exit: ExecExit,
 }
 
-/// Writes to a command.
+/// Writes to a command's standard input.
 #[derive(Debug)]
 pub struct ExecInput {
     sink: Arc<Mutex<SplitSink<WebSocket, Message>>>,
     request: Arc<str>,
 }
 
-/// Reads from a command. LXD 5.0 may lose the last output of a command in a terminal, because it stops reading the
-/// terminal when the command ends; it reads pipes to their end.
+/// Reads a command's output.
+///
+/// With a terminal, LXD 5.0 can lose the last output, because it stops reading when the command exits. Pipes are not
+/// affected.
 #[derive(Debug)]
 pub struct ExecOutput {
     stream: SplitStream<WebSocket>,
-    /// Set for a terminal: the server waits until the other direction of the connection is closed too.
+    /// Set for terminals, where the server waits until the client closes its direction of the connection too.
     hang_up: Option<Arc<Mutex<SplitSink<WebSocket, Message>>>>,
     ended: bool,
     request: Arc<str>,
 }
 
-/// Sends signals and terminal sizes to a command. The server kills the command if this is dropped before it ends.
+/// Sends signals and terminal sizes to a command. Dropping this makes the server kill the command.
 #[derive(Debug)]
 pub struct ExecControl {
     socket: WebSocket,
     request: Arc<str>,
 }
 
-/// Waits for a command.
+/// Waits for a command to exit.
 #[derive(Debug)]
 pub struct ExecExit {
     client: Client,
     operation: Operation,
 }
 
-/// A piece of what a command prints.
+/// A chunk of a command's output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Printed {
-    /// On standard output, or in its terminal.
+    /// Data from standard output or from the terminal.
     Stdout(Bytes),
-    /// On standard error.
+    /// Data from standard error.
     Stderr(Bytes),
 }
 
-/// The result of a command that has ended.
+/// The exit code and output of a finished command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecDone {
-    /// Exit code as in a shell: above 128 a signal.
+    /// The exit code. As in a shell, values above 128 indicate a signal.
     pub code: i32,
     /// Standard output.
     pub stdout: Vec<u8>,
@@ -96,12 +99,12 @@ pub struct ExecDone {
 }
 
 impl Client {
-    /// Runs a command in an instance, with its streams.
+    /// Starts a command in an instance and connects to its streams.
     pub async fn exec(&self, project: &str, instance: &str, command: &Command) -> Result<Exec, Error> {
         let (operation, status) = self.begin_operation(&exec::begin(project, instance, command)).await?;
         let request: Arc<str> = operation.request.as_str().into();
         let secrets = status.secrets();
-        // Control comes first: without it, old servers mistake the other sockets for a client that has gone away.
+        // Connect the control socket first. Otherwise, old servers assume that the client has disconnected.
         let control = ExecControl {
             socket: self.stream(&operation, &secrets, "control").await?,
             request: Arc::clone(&request),
@@ -131,16 +134,16 @@ impl Client {
     ) -> Result<WebSocket, Error> {
         let secret = secrets.get(name).ok_or_else(|| Error::Refused {
             subject: operation.request.clone(),
-            why: "got an answer without the websockets of a command",
+            why: "did not return the command's WebSocket secrets",
         })?;
         self.operation_websocket(operation, secret).await
     }
 
-    /// Runs a command to its end with `input` on standard input. `timeout` limits the whole run, `limit_bytes` the
-    /// length of each output stream.
+    /// Runs a command to completion with `input` as its standard input. `timeout` applies to the entire run, and
+    /// `limit_bytes` to each output stream.
     ///
     /// # Errors
-    /// [`Error::TooLong`] and [`Error::Timeout`]; in both cases the command is killed.
+    /// Returns [`Error::TooLong`] or [`Error::Timeout`] if a limit is exceeded, and kills the command.
     pub async fn exec_to_end(
         &self,
         project: &str,
@@ -180,12 +183,12 @@ impl Client {
 }
 
 impl Exec {
-    /// Runs the command to its end, however long that takes, and returns its exit code. It reads `input`; `print` gets
-    /// what it prints, as it comes.
+    /// Runs the command to completion without a timeout, and returns its exit code. Standard input is read from
+    /// `input`, and output is passed to `print` as it arrives.
     ///
     /// # Errors
-    /// [`Error::WebSocket`], [`Error::Timeout`]: the connection broke, which ends the command. [`Error::Operation`]: it could not
-    /// be run at all.
+    /// Returns [`Error::WebSocket`] or [`Error::Timeout`] if the connection is lost, which kills the command. Returns
+    /// [`Error::Operation`] if the command could not be started.
     pub async fn run(
         self,
         mut input: impl AsyncRead + Unpin,
@@ -220,7 +223,7 @@ impl Exec {
             }
             Ok(())
         };
-        // Open as long as the command runs. A server that has gone away never says how it ended.
+        // The control socket stays open while the command runs. If the server dies, no exit code will arrive.
         let lease = async {
             while let Some(Ok(_)) = control.socket.next().await {}
             tokio::time::sleep(LAST_WORD).await;
@@ -245,35 +248,32 @@ fn broke(request: &Arc<str>) -> impl FnOnce(tungstenite::Error) -> Error + '_ {
 }
 
 impl ExecInput {
-    /// Writes to standard input. What a command no longer reads, because it has ended, is dropped.
+    /// Writes to standard input. Data is discarded if the command has already exited.
     ///
     /// # Errors
-    /// [`Error::WebSocket`]: the connection broke.
+    /// Returns [`Error::WebSocket`] if the connection is lost.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
         self.sink.lock().await.send(Message::Binary(bytes)).await.map_err(broke(&self.request))
     }
-    /// Ends the input; with a terminal, that hangs it up.
-    ///
-    /// # Errors
-    /// As [`Self::write`].
+    /// Closes standard input. With a terminal, this causes a hangup.
     pub async fn close(&mut self) -> Result<(), Error> {
-        // Both engines mark the end of a stream by a text message.
+        // Both engines mark the end of a stream with a text message.
         self.sink.lock().await.send(Message::text("")).await.map_err(broke(&self.request))
     }
 }
 
 impl ExecOutput {
-    /// The next piece of output; none at the end. Cancel-safe.
+    /// Returns the next chunk of output, or `None` at the end. Cancel-safe.
     ///
     /// # Errors
-    /// [`Error::WebSocket`]: the connection broke.
+    /// Returns [`Error::WebSocket`] if the connection is lost.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         while !self.ended {
             match self.stream.next().await {
                 Some(Ok(Message::Binary(bytes))) if bytes.is_empty() => {}
                 Some(Ok(Message::Binary(bytes))) => return Ok(Some(bytes)),
                 Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => {}
-                // A terminal's output ends with a closed connection and nothing else.
+                // Terminal output has no end marker; the server just closes the connection.
                 Some(Ok(Message::Text(_) | Message::Close(_))) | None => self.ended = true,
                 Some(Err(tungstenite::Error::ConnectionClosed | tungstenite::Error::AlreadyClosed)) => {
                     self.ended = true;
@@ -307,18 +307,12 @@ impl ExecOutput {
 }
 
 impl ExecControl {
-    /// Sets the terminal's size.
-    ///
-    /// # Errors
-    /// [`Error::WebSocket`].
+    /// Resizes the terminal.
     pub async fn resize(&mut self, columns: u16, rows: u16) -> Result<(), Error> {
         let args = json!({ "width": columns.to_string(), "height": rows.to_string() });
         self.send(json!({ "command": "window-resize", "args": args })).await
     }
-    /// Sends a signal (its number) to the command.
-    ///
-    /// # Errors
-    /// [`Error::WebSocket`].
+    /// Sends the signal with the given number to the command.
     pub async fn signal(&mut self, number: u8) -> Result<(), Error> {
         self.send(json!({ "command": "signal", "signal": number })).await
     }
@@ -328,16 +322,17 @@ impl ExecControl {
 }
 
 impl ExecExit {
-    /// Waits for the command to end; returns its exit code. The server remembers it for only five seconds: wait while
-    /// the output is read, not afterwards.
+    /// Waits for the command to exit, and returns its exit code.
+    ///
+    /// The server keeps the exit code for only five seconds, so call this while reading the output, not afterwards.
     ///
     /// # Errors
-    /// As [`Client::wait`]; [`Error::Operation`] when the command could not be run at all.
+    /// Returns [`Error::Operation`] if the command could not be started.
     pub async fn wait(self, timeout: Duration) -> Result<i32, Error> {
         let status = self.client.wait(&self.operation, timeout).await?;
         exit_code(&status).ok_or_else(|| Error::Refused {
             subject: self.operation.request.clone(),
-            why: "ended without an exit code",
+            why: "finished without an exit code",
         })
     }
 }
@@ -350,7 +345,7 @@ fn exit_code(status: &OperationStatus) -> Option<i32> {
 mod tests {
     use super::*;
 
-    /// Stead's servers use the client from tasks that move between threads.
+    /// Stead's servers call the client from tasks on a multi-threaded runtime.
     #[test]
     fn futures_can_be_sent() {
         fn sent<T: Send>(_: &T) {}

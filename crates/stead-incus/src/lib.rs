@@ -1,10 +1,10 @@
-//! A typed client for the REST API of Incus and LXD. It talks to a server, or to a cluster through one of its members.
+//! A typed client for the Incus and LXD REST API. It talks to a single server, or to a cluster through one of its
+//! members.
 //!
-//! Owns requests as pure values ([`Request`], built in [`requests`]), the envelope around every answer ([`envelope`]),
-//! the transports (unix socket, HTTPS with pinned certificate), operations, events, commands, copies between servers,
-//! tokens, whether a cluster has a majority ([`quorum`]), and the differences between the engines ([`Dialect`] and
-//! [`Feature`]). Does not decide what to ask for:
-//! `stead-node` bootstraps, the fleet does day-2 work.
+//! Requests are plain values ([`Request`], built by the functions in [`requests`]) that are sent over a Unix socket or
+//! over HTTPS with a pinned certificate. The crate also handles background operations, events, commands in instances,
+//! copies between servers, tokens and [`quorum`] checks. [`Dialect`] and [`Feature`] describe the differences between
+//! the engines. Deciding which requests to send is left to callers such as `stead-node` and `stead-fleet`.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -21,14 +21,14 @@
 //! # }
 //! ```
 //!
-//! Rules of the whole crate:
-//! - A `PUT` of an object needs the [`ETag`] of the version it replaces. If the object has changed since, the error is
-//!   [`Error::Changed`].
-//! - A request lists the features it needs ([`Request::needed`]). It is not sent to a server that lacks one; the error
+//! The client provides these guarantees:
+//! - A `PUT` requires the [`ETag`] of the version that it replaces. If the object has been modified since, the request
+//!   fails with [`Error::Changed`].
+//! - A request lists its required features ([`Request::needed`]) and is not sent to a server that lacks one. The error
 //!   names the missing API extension.
-//! - The client never repeats a request that changes something. Waiting for an operation survives lost connections and
-//!   restarts; when the server no longer knows the operation, the error is [`Error::OutcomeUnknown`].
-//! - Answers are bounded in length and time, and every error names its request.
+//! - A request that changes state is never sent twice. Waiting for an operation continues across lost connections and
+//!   server restarts. If the server has no record of the operation, the wait fails with [`Error::OutcomeUnknown`].
+//! - Every response has a size limit and a timeout, and every error names its request.
 
 pub mod blocking;
 pub mod client;

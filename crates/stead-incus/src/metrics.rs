@@ -1,42 +1,40 @@
-//! Parses the answer to `GET /1.0/metrics`: OpenMetrics text, of which the servers use lines of the form
-//! `name{label="value",…} number`. Comments are ignored, and so are timestamps, which neither engine writes.
+//! Parses the OpenMetrics text that `GET /1.0/metrics` returns.
+//!
+//! Samples have the form `name{label="value",…} number`. Comments and timestamps are ignored.
 
 use std::collections::BTreeMap;
 
-/// Limit on the length of a line; the engines' names, labels and values stay far below.
+/// Maximum line length. Real lines from the engines are much shorter.
 const MAX_LINE_BYTES: usize = 64 * 1024;
 
-/// One measurement.
+/// A single metric sample.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sample {
-    /// `incus_memory_MemAvailable_bytes`, `lxd_cpu_seconds_total`, …
+    /// The metric name, such as `incus_memory_MemAvailable_bytes` or `lxd_cpu_seconds_total`.
     pub name: String,
-    /// Labels by name: `name`, `project`, `type`, `cpu`, `mode`, …
+    /// The labels, keyed by names such as `name`, `project`, `cpu` or `mode`.
     pub labels: BTreeMap<String, String>,
-    /// The value.
+    /// The measured value.
     pub value: f64,
 }
 
 /// The text is not in the OpenMetrics format.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum MetricsError {
-    /// Not UTF-8.
-    #[error("metrics are not UTF-8")]
+    /// The text is not valid UTF-8.
+    #[error("the metrics are not valid UTF-8")]
     Text,
-    /// A line is not a sample.
-    #[error("line {line} is not a sample: {why}")]
+    /// A line is not a valid sample.
+    #[error("invalid sample on line {line}: {why}")]
     Line {
-        /// Number of the line, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// What is wrong with the line.
+        /// Describes the syntax error.
         why: &'static str,
     },
 }
 
-/// Parses all samples.
-///
-/// # Errors
-/// [`MetricsError`] for the first bad line.
+/// Parses all samples, and fails at the first invalid line.
 pub fn parse(bytes: &[u8]) -> Result<Vec<Sample>, MetricsError> {
     let text = std::str::from_utf8(bytes).map_err(|_| MetricsError::Text)?;
     let mut samples = Vec::new();
@@ -46,7 +44,7 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Sample>, MetricsError> {
             continue;
         }
         if line.len() > MAX_LINE_BYTES {
-            return Err(MetricsError::Line { line: index + 1, why: "it is too long" });
+            return Err(MetricsError::Line { line: index + 1, why: "the line is too long" });
         }
         samples.push(sample(line).map_err(|why| MetricsError::Line { line: index + 1, why })?);
     }
@@ -54,16 +52,16 @@ pub fn parse(bytes: &[u8]) -> Result<Vec<Sample>, MetricsError> {
 }
 
 fn sample(line: &str) -> Result<Sample, &'static str> {
-    let end = line.find(['{', ' ', '\t']).ok_or("no value")?;
+    let end = line.find(['{', ' ', '\t']).ok_or("missing value")?;
     let (name, mut rest) = line.split_at(end);
     if name.is_empty() || !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b':')) {
-        return Err("no name");
+        return Err("invalid metric name");
     }
     let mut labels = BTreeMap::new();
     if let Some(inside) = rest.strip_prefix('{') {
         rest = read_labels(inside, &mut labels)?;
     }
-    let value = rest.split_whitespace().next().ok_or("no value")?;
+    let value = rest.split_whitespace().next().ok_or("missing value")?;
     let value = match value {
         "+Inf" => f64::INFINITY,
         "-Inf" => f64::NEG_INFINITY,
@@ -72,7 +70,7 @@ fn sample(line: &str) -> Result<Sample, &'static str> {
     Ok(Sample { name: name.to_owned(), labels, value })
 }
 
-/// Reads labels up to the closing brace; returns the text after it.
+/// Parses labels up to the closing brace, and returns the remaining text.
 fn read_labels<'t>(
     mut rest: &'t str,
     labels: &mut BTreeMap<String, String>,
@@ -82,7 +80,7 @@ fn read_labels<'t>(
         if let Some(after) = rest.strip_prefix('}') {
             return Ok(after);
         }
-        let (name, quoted) = rest.split_once("=\"").ok_or("a label without a value")?;
+        let (name, quoted) = rest.split_once("=\"").ok_or("a label has no value")?;
         let mut value = String::new();
         let mut chars = quoted.char_indices();
         let end = loop {
@@ -91,10 +89,10 @@ fn read_labels<'t>(
                 Some((_, '\\')) => match chars.next() {
                     Some((_, 'n')) => value.push('\n'),
                     Some((_, c @ ('"' | '\\'))) => value.push(c),
-                    _ => return Err("an unknown escape"),
+                    _ => return Err("unknown escape sequence"),
                 },
                 Some((_, c)) => value.push(c),
-                None => return Err("a value without a closing quote"),
+                None => return Err("a label value has no closing quote"),
             }
         };
         labels.insert(name.trim().to_owned(), value);
@@ -124,11 +122,11 @@ mod tests {
             Err(MetricsError::Line { line, why }) => (line, why),
             other => panic!("{other:?}"),
         };
-        assert_eq!(line("a 1\nb"), (2, "no value"));
-        assert_eq!(line("a{x=\"1} 1"), (1, "a value without a closing quote"));
-        assert_eq!(line("a{x} 1"), (1, "a label without a value"));
+        assert_eq!(line("a 1\nb"), (2, "missing value"));
+        assert_eq!(line("a{x=\"1} 1"), (1, "a label value has no closing quote"));
+        assert_eq!(line("a{x} 1"), (1, "a label has no value"));
         assert_eq!(line("a one"), (1, "the value is not a number"));
-        assert_eq!(line("<html> 1"), (1, "no name"));
+        assert_eq!(line("<html> 1"), (1, "invalid metric name"));
         assert_eq!(parse(b"\xff 1"), Err(MetricsError::Text));
     }
 

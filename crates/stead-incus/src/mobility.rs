@@ -1,13 +1,14 @@
-//! The rules for whether an instance can leave its cluster member. Rebalancing, evacuation and moves under memory pressure
-//! all use them.
+//! Decides whether an instance can be moved off its cluster member. Rebalancing, evacuation and memory-pressure moves
+//! all use these rules. Choosing and checking the target member is left to the caller.
 //!
-//! They follow `CanMigrate` of each device type (`internal/server/device` in Incus, `lxd/device` in LXD) and the checks in
-//! `instance_post.go`. An unknown device type or setting value prevents the move. Does not choose or check the target.
+//! The rules follow `CanMigrate` for each device type (`internal/server/device` in Incus, `lxd/device` in LXD) and the
+//! checks in `instance_post.go`. An unknown device type or configuration value blocks the move.
 //!
-//! Two rules differ from the engines' evacuation:
-//! - A `bridged` or `macvlan` NIC on an unmanaged parent interface can move. The caller checks that the target has the interface.
-//! - `cluster.evacuate=migrate` overrides only network ties. Data and hardware need [`PORTABLE_DEVICES`], because a volume or
-//!   path of the same name on another member holds other data.
+//! Two rules differ from the engines' own evacuation:
+//! - A `bridged` or `macvlan` NIC on an unmanaged parent interface does not block a move. The caller must check that
+//!   the target has the interface.
+//! - `cluster.evacuate=migrate` overrides only network blockers. Disks and hardware must be listed in
+//!   [`PORTABLE_DEVICES`], because a volume or path with the same name on another member contains different data.
 
 use crate::{
     Client, Dialect, Error, Request,
@@ -18,100 +19,102 @@ use serde::Deserialize;
 use std::{collections::BTreeSet, fmt, net::IpAddr};
 use stead_model::instance::{EVACUATE, Evacuation, PORTABLE_DEVICES, is_true, parse_bool};
 
-/// Device types that pass hardware of the host through.
+/// Device types that pass through host hardware.
 const HOST_DEVICES: [&str; 7] =
     ["gpu", "infiniband", "pci", "unix-block", "unix-char", "unix-hotplug", "usb"];
-/// Disk sources that the engine generates at every start (`IsSpecialDisk`).
+/// Disk sources that the engine regenerates on every start (`IsSpecialDisk`).
 const GENERATED_DISKS: [&str; 4] = ["agent:config", "cloud-init:config", "tmpfs:", "tmpfs-overlay:"];
 
-/// Why an instance cannot leave its member.
+/// A reason why an instance cannot be moved off its member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Tie {
-    /// A device passes hardware of the host through.
+    /// A device passes through host hardware.
     Hardware {
-        /// Name of the device.
+        /// The device name.
         device: String,
-        /// Its type or NIC type.
+        /// The device type or NIC type.
         kind: String,
     },
-    /// A disk is outside the storage pools, such as a directory of the host.
+    /// A disk's source is outside the storage pools, such as a host directory.
     HostPath {
-        /// Name of the device.
+        /// The device name.
         device: String,
-        /// Its `source`.
+        /// The disk's `source` option.
         source: String,
     },
-    /// A custom volume in a local pool is attached. A volume of the same name on another member is a different volume.
+    /// A custom volume from a local pool is attached. A volume with the same name on another member would contain
+    /// different data.
     LocalVolume {
-        /// Name of the device.
+        /// The device name.
         device: String,
-        /// Name of the pool.
+        /// The pool name.
         pool: String,
-        /// Name of the volume.
+        /// The volume name.
         volume: String,
     },
-    /// A proxy device or a `routed`, `ipvlan` or `p2p` NIC uses the addresses or routes of the host.
+    /// A proxy device or a `routed`, `ipvlan` or `p2p` NIC depends on the host's addresses or routes.
     HostNetwork {
-        /// Name of the device.
+        /// The device name.
         device: String,
-        /// Its type or NIC type.
+        /// The device type or NIC type.
         kind: String,
     },
-    /// A forward of a bridge network, which exists on one member only, targets the instance.
+    /// A network forward targets the instance. Forwards on bridge networks exist on only one member.
     Forward {
-        /// Name of the network.
+        /// The network name.
         network: String,
-        /// The address that the forward listens on.
+        /// The forward's listen address.
         listen_address: String,
     },
-    /// A device has a type, NIC type or network type that these rules do not cover.
+    /// A device has an unrecognized device type, NIC type or network type.
     UnknownDevice {
-        /// Name of the device.
+        /// The device name.
         device: String,
-        /// The unknown type.
+        /// The unrecognized type.
         kind: String,
     },
-    /// A setting that controls moves has a value that these rules do not cover.
+    /// A configuration key that affects moves has an unrecognized value.
     UnknownValue {
-        /// The setting.
+        /// The configuration key.
         key: &'static str,
-        /// Its value.
+        /// The unrecognized value.
         value: String,
     },
-    /// The names of its backups. Both engines refuse to move an instance that has any.
+    /// The instance has the listed backups. Neither engine moves an instance that has backups.
     Backups(Vec<String>),
-    /// It runs, and `security.protection.start` would prevent its start on the target.
+    /// The instance is running, and `security.protection.start` would prevent it from starting on the target.
     StartProtected,
-    /// It has `security.protection.delete`, and this server moves an instance by copying and deleting it.
+    /// The instance has `security.protection.delete`, and this server moves instances by copying and then deleting
+    /// them.
     DeleteProtected,
 }
 
 impl fmt::Display for Tie {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Hardware { device, kind } => write!(f, "device {device} ({kind}) is hardware of the host"),
+            Self::Hardware { device, kind } => write!(f, "device {device} ({kind}) passes through host hardware"),
             Self::HostPath { device, source } => {
                 write!(f, "disk {device} mounts {source}, which is not in a storage pool")
             }
             Self::LocalVolume { device, pool, volume } => {
-                write!(f, "disk {device} is the volume {volume} in the local pool {pool}")
+                write!(f, "disk {device} uses volume {volume} in local pool {pool}")
             }
             Self::HostNetwork { device, kind } => {
-                write!(f, "device {device} ({kind}) uses the addresses or routes of the host")
+                write!(f, "device {device} ({kind}) depends on the host's addresses or routes")
             }
             Self::Forward { network, listen_address } => {
-                write!(f, "the forward {listen_address} of network {network} targets it on this member")
+                write!(f, "network forward {listen_address} on network {network} targets the instance on this member")
             }
             Self::UnknownDevice { device, kind } => {
-                write!(f, "device {device} has the unknown type {kind:?}")
+                write!(f, "device {device} has unknown type {kind:?}")
             }
             Self::UnknownValue { key, value } => write!(f, "Stead does not support {key}={value:?}"),
             Self::Backups(names) => {
-                write!(f, "the engine does not move an instance that has backups ({})", names.join(", "))
+                write!(f, "the engine cannot move an instance that has backups ({})", names.join(", "))
             }
             Self::StartProtected => {
-                f.write_str("security.protection.start would prevent its start after a move")
+                f.write_str("security.protection.start would prevent the instance from starting after a move")
             }
             Self::DeleteProtected => {
                 f.write_str("this version of LXD cannot move an instance with security.protection.delete")
@@ -120,7 +123,7 @@ impl fmt::Display for Tie {
     }
 }
 
-/// `GET /1.0/networks/NAME/forwards`, one entry.
+/// An entry in the response to `GET /1.0/networks/NAME/forwards`.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 struct Forward {
@@ -158,21 +161,18 @@ impl Forward {
     }
 }
 
-/// The facts about a cluster that the rules depend on. The default has no shared pools and no managed networks.
+/// The cluster state that the move rules depend on. The default has no shared pools and no managed networks.
 #[derive(Debug, Clone, Default)]
 pub struct MoveRules {
     shared_pools: BTreeSet<String>,
     networks: Vec<Network>,
     forwards: Vec<Forward>,
-    /// See [`lxd_deletes_original`].
+    /// Whether the server deletes the original after a move; see [`lxd_deletes_original`].
     is_old_lxd: bool,
 }
 
 impl MoveRules {
-    /// Asks the server for its storage drivers and for the forwards of its bridge networks.
-    ///
-    /// # Errors
-    /// A request fails.
+    /// Fetches the server's storage drivers and the forwards of its bridge networks.
     pub async fn gather(client: &Client, pools: &[StoragePool], networks: &[Network]) -> Result<Self, Error> {
         let server = client.server_info().await?;
         let bridges: BTreeSet<&str> =
@@ -197,13 +197,15 @@ impl MoveRules {
         })
     }
 
-    /// Whether every member reaches the volumes of the pool with this name.
+    /// Returns whether every member can access the volumes in `pool`.
     pub fn is_shared(&self, pool: &str) -> bool {
         self.shared_pools.contains(pool)
     }
 
-    /// The first reason why an instance cannot leave its member. Backups and leased addresses are only seen if the instance was
-    /// fetched with its state. [`Instance::unmovable`] covers the settings by which its owner keeps it in place.
+    /// Returns the first reason why an instance cannot be moved off its member, if any.
+    ///
+    /// Backups and leased addresses are checked only if the instance was fetched with its state. Settings that
+    /// deliberately pin an instance are checked by [`Instance::unmovable`].
     pub fn tie(&self, instance: &Instance) -> Option<Tie> {
         let forward = || {
             let forward =
@@ -216,17 +218,17 @@ impl MoveRules {
         self.setting_tie(instance).or_else(|| self.device_ties(instance).next()).or_else(forward)
     }
 
-    /// Whether the engine's own evacuation, without a mode, is certain to leave an instance on its member.
+    /// Returns whether the engine's default evacuation is certain to leave the instance on its member.
     pub fn engine_leaves(&self, instance: &Instance) -> bool {
         let unmanaged = |d: &Config| value(d, "type") == "nic" && self.network(network_of(d)).is_none();
         let lacks_pool = |d: &Config| value(d, "type") == "disk" && value(d, "pool").is_empty();
         match instance.setting(EVACUATE).unwrap_or("auto") {
-            // In LXD 5.0.2, `CanMigrate` of such a disk crashes the daemon.
+            // On LXD 5.0.2, `CanMigrate` crashes the daemon for a disk that has no pool.
             "auto" if self.is_old_lxd && instance.expanded_devices.values().any(lacks_pool) => false,
             "auto" => {
                 instance.expanded_devices.iter().any(|(name, device)| match self.device_tie(name, device) {
                     Some(Tie::UnknownDevice { .. }) => false,
-                    // Newer versions of Incus move the NICs of physical networks.
+                    // Newer Incus versions can move NICs on physical networks.
                     _ if value(device, "type") == "nic" => {
                         value(device, "network").is_empty() && unmanaged(device)
                     }
@@ -246,7 +248,7 @@ impl MoveRules {
         let unknown = unknown(EVACUATE, |value| Evacuation::parse(Some(value)).is_some())
             .or_else(|| unknown("migration.stateful", is_bool))
             .or_else(|| unknown("security.protection.start", is_bool))
-            // LXD does not check a named target against the placement group.
+            // LXD does not check an explicit target against the placement group.
             .or_else(|| unknown("placement.group", |_| false));
         let backups: Vec<String> = instance.backups.iter().flatten().map(|b| b.name.clone()).collect();
         if unknown.is_some() {
@@ -262,11 +264,11 @@ impl MoveRules {
         }
     }
 
-    /// The ties of its devices that its settings do not override.
+    /// Returns the blockers from an instance's devices, except those that its configuration overrides.
     pub(crate) fn device_ties<'a>(&'a self, instance: &'a Instance) -> impl Iterator<Item = Tie> + 'a {
         instance.expanded_devices.iter().filter_map(move |(name, device)| {
             let mut portable = instance.setting(PORTABLE_DEVICES).unwrap_or("").split(',');
-            // A dependent volume travels with its instance.
+            // A dependent volume moves together with its instance.
             let follows = |tie: &Tie| matches!(tie, Tie::HostNetwork { .. }) || is_dependent(device);
             let tie = self.device_tie(name, device)?;
             let overridden =
@@ -299,7 +301,8 @@ impl MoveRules {
 
     fn nic_tie(&self, device: String, config: &Config) -> Option<Tie> {
         if let Some(network) = config.get("network").filter(|name| !name.is_empty()) {
-            // Projects can have networks of the same name. A missing network is found by the check of the target.
+            // Networks in different projects can share a name. A missing network is detected later, when the target is
+            // checked.
             let mut kinds = self.networks.iter().filter(|n| n.name == *network).map(|n| n.kind.as_str());
             return match kinds.find(|kind| !["bridge", "macvlan", "ovn", "sriov"].contains(kind))? {
                 kind @ "physical" => Some(Tie::Hardware { device, kind: format!("{kind} NIC") }),
@@ -321,25 +324,26 @@ impl MoveRules {
     }
 }
 
-/// Whether a disk is a volume that the engine moves together with its instance (Incus, API extension `dependent`).
+/// Returns whether the engine moves this disk's volume together with the instance (Incus API extension `dependent`).
 pub fn is_dependent(disk: &Config) -> bool {
     is_true(disk.get("dependent").map(String::as_str))
 }
 
-/// Whether `cluster.evacuate` requests a move, in which case the engines skip their check of the devices.
+/// Returns whether `cluster.evacuate` forces a move, in which case the engines skip their device checks.
 fn is_told_to_migrate(instance: &Instance) -> bool {
     matches!(instance.setting(EVACUATE), Some("migrate" | "live-migrate" | "refresh-migrate"))
 }
 
-/// LXD before 5.0.3 and from 5.1 to 5.11 copies an instance and then deletes the original through its API
-/// (`instancePostClusteringMigrate`). No API extension marks the change.
+/// Returns whether this LXD version moves an instance by copying it and deleting the original through the API
+/// (`instancePostClusteringMigrate`). This affects versions before 5.0.3 and 5.1 to 5.11. No API extension indicates
+/// the change.
 fn lxd_deletes_original(version: &str) -> bool {
     let numbers: Vec<u32> = version.split(['.', ' ', '-']).map_while(|part| part.parse().ok()).collect();
     let version = numbers.as_slice();
     version < &[5, 0, 3][..] || (&[5, 1][..]..&[5, 12][..]).contains(&version)
 }
 
-/// The managed network or the interface that a NIC is attached to.
+/// Returns the managed network or parent interface of a NIC.
 fn network_of(nic: &Config) -> &str {
     nic.get("network").or_else(|| nic.get("parent")).map_or("", String::as_str)
 }

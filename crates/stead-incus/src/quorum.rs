@@ -1,7 +1,7 @@
-//! Whether the members that answer are a majority of the cluster's database, asked of each member itself.
+//! Detects loss of database quorum by probing each cluster member directly.
 //!
-//! Owns the memory of members, for a cluster that cannot list them any more, the judgement, and the watch over requests that
-//! need the database. Does not restore anything.
+//! A cluster without quorum cannot list its members, so this module caches the member list. It also aborts requests
+//! that hang because quorum is lost. Recovering the cluster is left to the caller.
 
 use crate::{Client, Dialect, Endpoint, Error, client::Greeting, types::Member};
 use futures_util::{StreamExt, stream};
@@ -12,52 +12,50 @@ use stead_model::format::{Format, NewerFormat, Stored};
 use stead_model::{Failure, FailureKind};
 use tokio::time::{Instant, sleep};
 
-/// After this long without an answer from the database, the members themselves are asked. With [`PROBE`] less than 3 s.
+/// How long a database request may take before the members are probed. Adding [`PROBE_TIMEOUT`] gives less than 3 s.
 const SILENCE: Duration = Duration::from_millis(750);
 
-/// Members are asked less and less often while a request goes on, which may take minutes: at last with this pause.
+/// Upper limit of the backoff between probes. A request can legitimately take minutes.
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
-/// How long a member may take to answer the request that every server answers to everybody: it takes milliseconds, unless the
-/// host has much more work than processors.
+/// Timeout for an unauthenticated `GET /1.0`. This normally takes milliseconds, unless the host's CPUs are overloaded.
 const PROBE: Duration = Duration::from_millis(2000);
 
-/// The same for whoever would rather wait than take a busy member for a dead one.
+/// A longer probe timeout, for callers that must not mistake a busy member for a dead one.
 const PATIENT_PROBE: Duration = Duration::from_secs(10);
 
-/// How many members are probed at the same time.
 const AT_ONCE: usize = 32;
 
-/// A member, as it was when the cluster last listed it.
+/// A cached entry from the cluster's member list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KnownMember {
-    /// Its name.
+    /// The member name.
     pub name: String,
-    /// `address:port`.
+    /// The member's address, as `address:port`.
     pub address: String,
-    /// Whether it holds the database and votes.
+    /// Whether the member is a database voter.
     pub votes: bool,
 }
 
 impl KnownMember {
-    /// From the cluster's list.
+    /// Converts an entry from the cluster's member list.
     pub fn of(member: &Member) -> Self {
         let votes = |role: &String| role == "database" || role == "database-leader";
-        // Old servers have no roles.
+        // Old servers do not report roles.
         let votes = member.roles.iter().any(votes) || member.roles.is_empty() && member.database;
         let address = member.url.trim_start_matches("https://").to_owned();
         Self { name: member.server_name.clone(), address, votes }
     }
 }
 
-/// The members of one cluster, as they were when it last listed them.
+/// The cached member list of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Known {
-    /// SHA-256 of the certificate that all members share.
+    /// The SHA-256 fingerprint of the cluster certificate.
     pub fingerprint: String,
-    /// The members.
+    /// The members, as the cluster last listed them.
     pub members: Vec<KnownMember>,
 }
 
@@ -66,15 +64,15 @@ impl Stored for Known {
 }
 
 impl Known {
-    /// What a file remembers. A memory that cannot be read is none.
+    /// Reads the cached list. Returns an empty list if the file is missing or unreadable.
     pub fn read(path: &Path) -> Self {
         stead_files::read_json(path).ok().flatten().unwrap_or_default()
     }
 
-    /// Writes them down, if they have changed.
+    /// Writes the list to `path` if it has changed.
     ///
     /// # Errors
-    /// The file cannot be written, or a newer Stead wrote it.
+    /// Fails if the file cannot be written or was written by a newer Stead release.
     pub fn write(&self, path: &Path) -> io::Result<()> {
         match stead_files::read_json::<Self>(path) {
             Err(e) if NewerFormat::find(&e).is_some() => return Err(e),
@@ -85,18 +83,18 @@ impl Known {
         stead_files::write_json(path, self, Durability::Durable)
     }
 
-    /// Their names.
+    /// Returns the member names.
     pub fn names(&self) -> Vec<&str> {
         self.members.iter().map(|m| m.name.as_str()).collect()
     }
 
-    /// Asks every member whether it is there; the answer takes 2 s at most.
+    /// Checks which members are reachable, with a timeout of 2 s.
     pub async fn probe(&self) -> Probed {
         self.probe_for(PROBE).await
     }
 
-    /// The same, but if no majority has answered they are asked again, and given time: on a host with much more work than
-    /// processors a living member may need many seconds. One whose daemon has ended still counts as away at once.
+    /// Like [`Self::probe`], but retries with a longer timeout if quorum appears to be lost. On an overloaded host, a
+    /// healthy member can take many seconds to respond. A stopped daemon is still detected immediately.
     pub async fn probe_patiently(&self) -> Probed {
         let found = self.probe().await;
         if found.is_lost() { self.probe_for(PATIENT_PROBE).await } else { found }
@@ -106,7 +104,7 @@ impl Known {
         self.greet_for(patience).await.as_slice().into()
     }
 
-    /// Asks every member as [`Self::probe_patiently`] does, and tells apart how each answers.
+    /// Probes every member like [`Self::probe_patiently`], and returns the detailed result for each.
     pub async fn greet(&self) -> Vec<(KnownMember, Contact)> {
         let greeted = self.greet_for(PROBE).await;
         let is_lost = Probed::from(greeted.as_slice()).is_lost();
@@ -121,7 +119,7 @@ impl Known {
                     fingerprint: self.fingerprint.clone(),
                     identity: None,
                 };
-                // Both engines answer this request alike.
+                // This request is the same for both engines, so the dialect does not matter.
                 let answers = async { Client::new(Dialect::Incus, endpoint)?.greet(None).await };
                 let answered = tokio::time::timeout(patience, answers).await;
                 (member, answered.map_or(Contact::Silent, Contact::from))
@@ -132,17 +130,17 @@ impl Known {
     }
 }
 
-/// How a member answers the request that every server answers to everybody.
+/// The result of sending an unauthenticated `GET /1.0` to a member.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Contact {
-    /// Its API answers.
+    /// The API responded.
     Ready(Box<Greeting>),
-    /// Its daemon runs, but its API does not answer yet: it starts, waits for a majority, or waits for other members to be
-    /// upgraded.
+    /// The daemon is running but its API is not ready. It is starting, or is waiting for quorum or for other members to
+    /// be upgraded.
     Starting,
-    /// Its host refuses the connection: no daemon listens.
+    /// The connection was refused, so the host is up but the daemon is not.
     Refused,
-    /// Nothing answers in time, or something else does.
+    /// The request timed out, or a different server responded.
     Silent,
 }
 
@@ -166,10 +164,10 @@ impl From<&[(KnownMember, Contact)]> for Probed {
     }
 }
 
-/// Which members answered.
+/// The reachability of each member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Probed {
-    /// Each member, and whether it answered.
+    /// Each member, and whether it is reachable.
     pub members: Vec<(KnownMember, bool)>,
 }
 
@@ -178,8 +176,10 @@ impl Probed {
         self.members.iter().filter(|m| fits(m)).count()
     }
 
-    /// Whether the voters that answer are no majority; where it is not known who votes, half of all members must be away. Where
-    /// nobody answers, members may only be out of reach from here: nothing is concluded from that.
+    /// Returns whether quorum is lost, meaning that at most half of the voters are reachable. If the voters are
+    /// unknown, all members count as voters.
+    ///
+    /// Returns false if no member is reachable, because the problem may be this host's network.
     pub fn is_lost(&self) -> bool {
         let unknown = self.count(|(m, _)| m.votes) == 0;
         let (voters, answer) =
@@ -188,11 +188,13 @@ impl Probed {
     }
 }
 
-/// The answer to requests that need the cluster's database. Without a majority they are refused late, or never answered: when
-/// they take long or fail, `probe` asks the members themselves whether they are there.
+/// Runs a request that needs the cluster database, and aborts it if the cluster has lost quorum.
+///
+/// Without quorum, such requests fail late or hang. If the request is slow, `probe` is called to check the members
+/// directly.
 ///
 /// # Errors
-/// [`NoQuorum`]; any other error is in the answer.
+/// The outer error is [`NoQuorum`]. The inner result is the request's own.
 pub async fn by_majority<T, E>(
     probe: impl AsyncFn() -> Probed,
     answer: impl Future<Output = Result<T, E>>,
@@ -212,7 +214,7 @@ pub async fn by_majority<T, E>(
     let error = tokio::select! {
         answered = answer => match answered {
             Ok(answered) => return Ok(Ok(answered)),
-            // With a majority a request is refused at once, if it is.
+            // A fast failure cannot be caused by lost quorum.
             Err(error) if began.elapsed() < SILENCE => return Ok(Err(error)),
             Err(error) => error,
         },
@@ -222,26 +224,26 @@ pub async fn by_majority<T, E>(
     if found.is_lost() { Err(found.into()) } else { Ok(Err(error)) }
 }
 
-/// The database has no majority, so the cluster answers nothing that needs it.
+/// The cluster database has lost quorum, so requests that need it cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the cluster has no quorum: {}{} {} not answer", self.votes(), offline.join(", "), if offline.len() == 1 { "does" } else { "do" })]
+#[error("the cluster has no quorum: {}{} {} unreachable", self.votes(), offline.join(", "), if offline.len() == 1 { "is" } else { "are" })]
 pub struct NoQuorum {
-    /// Members that do not answer.
+    /// The unreachable members.
     pub offline: Vec<String>,
-    /// Members that hold the database; 0: not known.
+    /// The number of database voters, or 0 if unknown.
     pub voters: usize,
-    /// Those of them that answer.
+    /// The number of reachable voters.
     pub answering: usize,
 }
 
 impl NoQuorum {
     fn votes(&self) -> String {
         let Self { voters, answering, .. } = self;
-        let answer = if *answering == 1 { "answers" } else { "answer" };
+        let answer = if *answering == 1 { "is" } else { "are" };
         match voters {
             0 => String::new(),
             _ => format!(
-                "of the {voters} members that hold its database {answering} {answer}, and {} are needed; ",
+                "{answering} of {voters} database voters {answer} reachable, but {} are required; ",
                 voters / 2 + 1
             ),
         }
@@ -264,10 +266,10 @@ impl Failure for NoQuorum {
     }
     fn hint(&self) -> Option<String> {
         let needed = match self.voters {
-            0 => "them".to_owned(),
-            voters => format!("{} of them", voters / 2 + 1 - self.answering.min(voters / 2)),
+            0 => "the unreachable members".to_owned(),
+            voters => format!("{} of the unreachable members", voters / 2 + 1 - self.answering.min(voters / 2)),
         };
-        Some(format!("start {needed}; instances on the other members go on running meanwhile"))
+        Some(format!("start {needed}; instances on the other members keep running"))
     }
 }
 
@@ -284,10 +286,10 @@ mod tests {
     fn a_majority_of_the_voters_is_needed() {
         assert!(probed(&[("a", true, true), ("b", true, false), ("c", true, false)]).is_lost());
         assert!(!probed(&[("a", true, true), ("b", true, true), ("c", true, false)]).is_lost());
-        // Others do not vote.
+        // Non-voters do not count.
         assert!(!probed(&[("a", true, true), ("b", false, false), ("c", false, false)]).is_lost());
         assert!(probed(&[("a", true, true), ("b", true, false), ("c", false, true)]).is_lost());
-        // Out of reach from here.
+        // No member is reachable, so the problem may be on this host.
         assert!(!probed(&[("a", true, false), ("b", true, false)]).is_lost());
         assert!(!probed(&[]).is_lost());
     }
@@ -297,12 +299,11 @@ mod tests {
         let lost = NoQuorum::from(probed(&[("a", true, true), ("b", true, false), ("c", true, false)]));
         assert_eq!(
             lost.to_string(),
-            "the cluster has no quorum: of the 3 members that hold its database 1 answers, and 2 are needed; b, c do \
-             not answer"
+            "the cluster has no quorum: 1 of 3 database voters is reachable, but 2 are required; b, c are unreachable"
         );
-        assert!(lost.hint().unwrap().starts_with("start 1 of them"));
+        assert!(lost.hint().unwrap().starts_with("start 1 of the unreachable members"));
         let lost = NoQuorum::from(probed(&[("a", true, true), ("b", true, false)]));
-        assert!(lost.to_string().ends_with("2 are needed; b does not answer"), "{lost}");
+        assert!(lost.to_string().ends_with("2 are required; b is unreachable"), "{lost}");
     }
 
     #[test]
@@ -310,8 +311,8 @@ mod tests {
         let of_four = |up: usize| probed(&[0, 1, 2, 3].map(|i| (["a", "b", "c", "d"][i], false, i < up)));
         assert!(!of_four(3).is_lost() && of_four(2).is_lost() && !of_four(0).is_lost());
         let lost = NoQuorum::from(of_four(2));
-        assert_eq!(lost.to_string(), "the cluster has no quorum: c, d do not answer");
-        assert!(lost.hint().unwrap().starts_with("start them;"));
+        assert_eq!(lost.to_string(), "the cluster has no quorum: c, d are unreachable");
+        assert!(lost.hint().unwrap().starts_with("start the unreachable members;"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! A request as a value: what will be sent, without the means to send it.
+//! The [`Request`] type, a plain value that describes an API call without sending it.
 //!
-//! Its fields are private. The only way to `PUT` an object is [`Request::put`], which takes the [`ETag`] of the version
-//! it replaces.
+//! Its fields are private, so the only way to `PUT` an object is [`Request::put`], which requires the [`ETag`] of the
+//! version that it replaces.
 
 use crate::Feature;
 use bytes::Bytes;
@@ -10,42 +10,43 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::{fmt, path::PathBuf, time::Duration};
 
-/// Time limit of an ordinary request. Lists on a busy cluster take well under a second. But when the leader of the database
-/// vanishes without closing its connections (power, network), every member's requests wait for 35 s, and are then answered; a
-/// request that is given up before may still be carried out. Without a majority they are never answered: see
-/// [`crate::quorum`].
+/// Default request timeout.
+///
+/// Requests normally take well under a second. However, if the database leader loses power or network connectivity,
+/// requests on every member stall for 35 s and then succeed. A request that is abandoned earlier may still take effect.
+/// Without quorum, requests never complete; see [`crate::quorum`].
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(75);
-/// Time limit of a request or operation that moves data: some hundred gigabytes over a gigabit link take an hour.
+/// Timeout for requests and operations that transfer data. A few hundred gigabytes take an hour on a gigabit link.
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Default limit on the length of an answer. The longest answers are lists with states: 20,000 instances of 10 KiB each.
+/// Default response size limit. It allows for a list of 20,000 instances with their state, at 10 KiB each.
 pub const DEFAULT_LIMIT_BYTES: u64 = 256 << 20;
 
-/// Version of an object as described by an answer. The server computes it from the fields that a `PUT` can change.
+/// Identifies a version of an object. The server computes it from the fields that a `PUT` can change.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ETag(String);
 
 impl ETag {
-    /// From the value of the `ETag` header.
+    /// Wraps the value of an `ETag` header.
     pub fn new(header: impl Into<String>) -> Self {
         Self(header.into())
     }
-    /// The value of the header.
+    /// Returns the header value.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// An object with the [`ETag`] that a later `PUT` of it needs.
+/// An object together with the [`ETag`] that is needed to update it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Tagged<T> {
-    /// The object.
+    /// The object that was read.
     pub value: T,
-    /// Its version.
+    /// The version that was read.
     pub etag: ETag,
 }
 
-/// One request to the engine.
+/// An API request.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Request {
     method: Method,
@@ -58,22 +59,22 @@ pub struct Request {
     needs: Vec<Feature>,
 }
 
-/// Body of a request.
+/// The body of a request.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Body {
     /// No body.
     None,
-    /// JSON.
+    /// A JSON document.
     Json(Value),
-    /// Bytes, sent as `application/octet-stream`.
+    /// Raw bytes, sent as `application/octet-stream`.
     Raw(Source),
-    /// `multipart/form-data`.
+    /// A `multipart/form-data` form.
     Multipart(Vec<Part>),
-    /// A file as a server sent it, with the type that it named.
+    /// A file downloaded from another server, sent with its original content type.
     Again {
-        /// The file.
+        /// The downloaded file.
         file: PathBuf,
-        /// Value of `Content-Type`.
+        /// The `Content-Type` of the download.
         content_type: String,
     },
 }
@@ -81,20 +82,20 @@ pub enum Body {
 /// One part of a multipart body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    /// Field name: `metadata`, `rootfs`.
+    /// The form field name, such as `metadata` or `rootfs`.
     pub name: &'static str,
-    /// File name sent to the server.
+    /// The file name to send to the server.
     pub file_name: String,
-    /// Contents.
+    /// The part's contents.
     pub source: Source,
 }
 
-/// Source of the bytes of a body.
+/// Where the bytes of a request body come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
     /// Bytes in memory.
     Bytes(Bytes),
-    /// A file, read while it is sent.
+    /// A file that is streamed from disk.
     File(PathBuf),
 }
 
@@ -111,47 +112,47 @@ impl Request {
             needs: Vec::new(),
         }
     }
-    /// `GET path`.
+    /// Creates a `GET` request.
     pub fn get(path: impl Into<String>) -> Self {
         Self::new(Method::GET, path, Body::None)
     }
-    /// `PUT path` with a JSON body: replaces the object if it has not changed since `etag` was read.
+    /// Creates a `PUT` request that replaces an object, provided that it still matches `etag`.
     pub fn put(path: impl Into<String>, body: &impl Serialize, etag: ETag) -> Self {
         Self { etag: Some(etag), ..Self::put_untagged(path, body) }
     }
-    /// `PUT path` without an ETag, for actions that the API expresses as a `PUT`.
+    /// Creates a `PUT` request without an ETag, for actions that the API expresses as a `PUT`.
     pub(crate) fn put_untagged(path: impl Into<String>, body: &impl Serialize) -> Self {
         Self::new(Method::PUT, path, Body::Json(json(body)))
     }
-    /// `POST path` with a JSON body: creates something or starts something.
+    /// Creates a `POST` request with a JSON body.
     pub fn post(path: impl Into<String>, body: &impl Serialize) -> Self {
         Self::new(Method::POST, path, Body::Json(json(body)))
     }
-    /// `POST path` with a stream of bytes.
+    /// Creates a `POST` request with a binary body.
     pub fn upload(path: impl Into<String>, body: Body) -> Self {
         Self::new(Method::POST, path, body)
     }
-    /// `PATCH path` with a JSON body: changes only the given keys.
+    /// Creates a `PATCH` request, which changes only the keys in its JSON body.
     pub fn patch(path: impl Into<String>, body: &impl Serialize) -> Self {
         Self::new(Method::PATCH, path, Body::Json(json(body)))
     }
-    /// `DELETE path`.
+    /// Creates a `DELETE` request.
     pub fn delete(path: impl Into<String>) -> Self {
         Self::new(Method::DELETE, path, Body::None)
     }
-    /// Makes the request conditional: the server refuses it if the object has changed since this ETag was read.
+    /// Makes the request conditional, so that the server rejects it if the object no longer matches `etag`.
     #[must_use]
     pub(crate) fn if_match(mut self, etag: Option<ETag>) -> Self {
         self.etag = etag;
         self
     }
-    /// Sets the time limit for the whole answer.
+    /// Sets the timeout for receiving the complete response.
     #[must_use]
     pub fn within(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
-    /// Sets the length limit of the answer.
+    /// Sets the response size limit.
     #[must_use]
     pub fn at_most(mut self, limit_bytes: u64) -> Self {
         self.limit_bytes = limit_bytes;
@@ -163,19 +164,19 @@ impl Request {
         self.headers.push((name, value.into()));
         self
     }
-    /// Marks the request as needing a feature. It is not sent to a server without it; see
+    /// Declares that the request requires a feature. If the server lacks it, the request is not sent and fails with
     /// [`Error::Extension`](crate::Error::Extension).
     #[must_use]
     pub fn needs(mut self, feature: Feature) -> Self {
         self.needs.push(feature);
         self
     }
-    /// As [`Self::needs`], if `wanted`.
+    /// Calls [`Self::needs`] if `condition` is true.
     #[must_use]
     pub(crate) fn needs_if(self, wanted: bool, feature: Feature) -> Self {
         if wanted { self.needs(feature) } else { self }
     }
-    /// Adds `key=value` to the query, percent-encoded.
+    /// Appends `key=value` to the query string, percent-encoding the value.
     #[must_use]
     pub fn query(mut self, key: &str, value: &str) -> Self {
         self.path.push(if self.path.contains('?') { '&' } else { '?' });
@@ -184,7 +185,7 @@ impl Request {
         self.path.push_str(&encode(value));
         self
     }
-    /// As [`Self::query`], if there is a value.
+    /// Calls [`Self::query`] if `value` is set.
     #[must_use]
     pub(crate) fn query_if(self, key: &str, value: Option<&str>) -> Self {
         match value {
@@ -193,41 +194,41 @@ impl Request {
         }
     }
 
-    /// The HTTP method.
+    /// Returns the HTTP method.
     pub fn method(&self) -> &Method {
         &self.method
     }
-    /// Path and query, percent-encoded: `/1.0/instances?project=default`.
+    /// Returns the percent-encoded path and query, such as `/1.0/instances?project=default`.
     pub fn path(&self) -> &str {
         &self.path
     }
-    /// The body.
+    /// Returns the request body.
     pub fn body(&self) -> &Body {
         &self.body
     }
-    /// Sent as `If-Match`: the server refuses the change if somebody else has changed the object.
+    /// Returns the ETag that is sent as `If-Match`. The server rejects the request if the object no longer matches it.
     pub fn etag(&self) -> Option<&ETag> {
         self.etag.as_ref()
     }
-    /// Additional headers, as name and value.
+    /// Returns the additional headers as name-value pairs.
     pub fn headers(&self) -> &[(&'static str, String)] {
         &self.headers
     }
-    /// Time limit for the whole answer.
+    /// Returns the timeout for receiving the complete response.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
-    /// Length limit of the answer.
+    /// Returns the response size limit, in bytes.
     pub fn limit_bytes(&self) -> u64 {
         self.limit_bytes
     }
-    /// Features the server must have.
+    /// Returns the features that the server must support.
     pub fn needed(&self) -> &[Feature] {
         &self.needs
     }
 }
 
-/// Values of this crate's types always serialise: the keys of their maps are strings.
+/// Serialization cannot fail for this crate's types, because all their map keys are strings.
 fn json(body: &impl Serialize) -> Value {
     serde_json::to_value(body).unwrap_or(Value::Null)
 }
@@ -238,7 +239,7 @@ impl fmt::Display for Request {
     }
 }
 
-/// Bodies carry tokens: they stay out of logs.
+/// Omits the body, which may contain tokens.
 impl fmt::Debug for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Request")
@@ -249,7 +250,7 @@ impl fmt::Debug for Request {
     }
 }
 
-/// Percent-encodes a path segment or query value: every byte but the unreserved characters (RFC 3986, 2.3).
+/// Percent-encodes a path segment or query value. Only unreserved characters (RFC 3986, section 2.3) are kept.
 pub fn encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for b in text.bytes() {

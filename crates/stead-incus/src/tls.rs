@@ -1,4 +1,5 @@
-//! TLS as the engines use it: self-signed certificates, trusted by their fingerprint and not by an issuer.
+//! TLS for the engine API. The engines use self-signed certificates, which are trusted by fingerprint instead of
+//! through a CA.
 
 use crate::error::Error;
 use rustls::{
@@ -11,21 +12,21 @@ use sha2::{Digest, Sha256};
 use std::{sync::Arc, time::Duration};
 use tokio::net::TcpStream;
 
-/// SHA-256 of a certificate (DER), lowercase hexadecimal, as the engines write fingerprints.
+/// Returns the SHA-256 fingerprint of a DER certificate in lowercase hexadecimal, the format that the engines use.
 pub fn fingerprint(der: &[u8]) -> String {
     Sha256::digest(der).iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// The first certificate of a PEM text.
+/// Parses the first certificate in PEM text.
 ///
 /// # Errors
-/// [`Error::Tls`] when there is none.
+/// Returns [`Error::Tls`] if the text contains no certificate.
 pub fn certificate_from_pem(pem: &str) -> Result<CertificateDer<'static>, Error> {
     CertificateDer::from_pem_slice(pem.as_bytes())
-        .map_err(|e| Error::Tls { what: "the certificate's PEM", source: Box::new(e) })
+        .map_err(|e| Error::Tls { what: "the PEM certificate", source: Box::new(e) })
 }
 
-/// A certificate as PEM, 64 characters per line.
+/// Encodes a DER certificate as PEM, with 64 characters per line.
 pub fn certificate_to_pem(der: &[u8]) -> String {
     use base64::Engine as _;
     let text = base64::engine::general_purpose::STANDARD.encode(der);
@@ -41,11 +42,11 @@ pub fn certificate_to_pem(der: &[u8]) -> String {
     out
 }
 
-/// Which server certificate is accepted.
+/// Selects which server certificates are accepted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Accept {
     Fingerprint(String),
-    /// Any certificate: the caller only wants to see it.
+    /// Accepts any certificate. Used only to fetch the certificate for later verification.
     Any,
 }
 
@@ -108,13 +109,14 @@ fn config(accept: Accept, identity: Option<(&str, &str)>) -> Result<ClientConfig
         Some((certificate, key)) => {
             let chain = vec![certificate_from_pem(certificate)?];
             let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-                .map_err(|e| tls("the client key's PEM", Box::new(e)))?;
+                .map_err(|e| tls("the PEM client key", Box::new(e)))?;
             builder.with_client_auth_cert(chain, key).map_err(|e| tls("the client certificate", Box::new(e)))
         }
     }
 }
 
-/// Accepts only the server certificate with this fingerprint; presents `identity`, a certificate and its key (PEM).
+/// Builds a configuration that accepts only the given server fingerprint. `identity` is the client's PEM certificate
+/// and key.
 pub(crate) fn pinned(
     server_fingerprint: &str,
     identity: Option<(&str, &str)>,
@@ -122,10 +124,11 @@ pub(crate) fn pinned(
     config(Accept::Fingerprint(server_fingerprint.to_ascii_lowercase()), identity)
 }
 
-/// Fetches a server's certificate without verifying it: compare its [`fingerprint`] with one from a trusted source.
+/// Fetches a server's certificate without verifying it. The caller must compare its [`fingerprint`] with one from a
+/// trusted source.
 ///
 /// # Errors
-/// The connection or the TLS handshake failed, or there was no certificate within `timeout`.
+/// Fails if the connection or the TLS handshake fails or exceeds `timeout`.
 pub async fn fetch_certificate(address: &str, timeout: Duration) -> Result<CertificateDer<'static>, Error> {
     let failed = |source| Error::Connect { endpoint: address.to_owned(), source };
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config(Accept::Any, None)?));
@@ -141,10 +144,10 @@ pub async fn fetch_certificate(address: &str, timeout: Duration) -> Result<Certi
         .peer_certificates()
         .and_then(|c| c.first())
         .map(|c| c.clone().into_owned())
-        .ok_or_else(|| failed(std::io::Error::other("the server shows no certificate")))
+        .ok_or_else(|| failed(std::io::Error::other("the server presented no certificate")))
 }
 
-/// For SNI only: the verifier looks at the certificate, not at names.
+/// Returns the name to send for SNI. The verifier checks only the fingerprint, not the name.
 pub(crate) fn server_name(address: &str) -> ServerName<'static> {
     let host = address.rsplit_once(':').map_or(address, |(h, _)| h).trim_matches(['[', ']']);
     ServerName::try_from(host.to_owned())

@@ -1,48 +1,48 @@
-//! One-time tokens, as the engines write them: base64 of JSON.
+//! One-time join and trust tokens, in the engines' format of base64-encoded JSON.
 
 use base64::Engine as _;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Lets one member join a cluster.
+/// A token that lets one server join a cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinToken {
-    /// Name the member must take.
+    /// The name that the new member must use.
     pub server_name: String,
-    /// SHA-256 of the cluster's certificate, hexadecimal.
+    /// The SHA-256 fingerprint of the cluster certificate, in hexadecimal.
     pub fingerprint: String,
-    /// Members that were online, `address:port`.
+    /// The `address:port` of each member that was online when the token was created.
     pub addresses: Vec<String>,
-    /// The secret.
+    /// The one-time secret.
     pub secret: String,
-    /// When it expires, RFC 3339.
+    /// The expiry time, in RFC 3339 format.
     pub expires_at: String,
 }
 
-/// Lets one client add its certificate.
+/// A token that lets one client add its certificate to the trust store.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrustToken {
-    /// Name under which the certificate is added.
+    /// The name to store the certificate under.
     pub client_name: String,
-    /// SHA-256 of the server's certificate, hexadecimal.
+    /// The SHA-256 fingerprint of the server certificate, in hexadecimal.
     pub fingerprint: String,
     /// The server's addresses.
     pub addresses: Vec<String>,
-    /// The secret.
+    /// The one-time secret.
     pub secret: String,
-    /// When it expires, RFC 3339; absent if it does not.
+    /// The expiry time in RFC 3339 format, or `None` if the token does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<String>,
 }
 
-/// The text is not a token. The error never shows the text: it may be a secret.
+/// A token cannot be decoded. The error never includes the token, which is a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
-    /// Not base64.
-    #[error("it is not base64")]
+    /// The token is not valid base64.
+    #[error("the token is not valid base64")]
     Base64(#[source] base64::DecodeError),
-    /// Not the JSON of a token of this kind.
-    #[error("its content is not that of a token")]
+    /// The decoded data is not a token of the expected type.
+    #[error("the token does not contain the expected fields")]
     Json(#[source] serde_json::Error),
 }
 
@@ -51,32 +51,26 @@ fn decode<T: for<'de> Deserialize<'de>>(text: &str) -> Result<T, TokenError> {
     serde_json::from_slice(&json).map_err(TokenError::Json)
 }
 fn encode(token: &impl Serialize) -> String {
-    // A struct of strings always serialises.
+    // Serializing a struct of strings cannot fail.
     base64::engine::general_purpose::STANDARD.encode(serde_json::to_vec(token).unwrap_or_default())
 }
 
 impl JoinToken {
-    /// Decodes a token.
-    ///
-    /// # Errors
-    /// [`TokenError`].
+    /// Decodes a join token.
     pub fn decode(text: &str) -> Result<Self, TokenError> {
         decode(text)
     }
-    /// Encodes the token as the engine's own tools do.
+    /// Encodes the token in the same format as the engine's own tools.
     pub fn encode(&self) -> String {
         encode(self)
     }
 }
 impl TrustToken {
-    /// Decodes a token.
-    ///
-    /// # Errors
-    /// [`TokenError`].
+    /// Decodes a trust token.
     pub fn decode(text: &str) -> Result<Self, TokenError> {
         decode(text)
     }
-    /// Encodes the token as the engine's own tools do.
+    /// Encodes the token in the same format as the engine's own tools.
     pub fn encode(&self) -> String {
         encode(self)
     }

@@ -1,5 +1,6 @@
-//! Sends a [`Request`] to an engine and receives the answer: HTTP/1.1 over a unix socket or over TLS, and websockets over
-//! both. Owns connections; the client interprets the answers.
+//! Sends a [`Request`] over HTTP/1.1 or opens a WebSocket, using a Unix socket or TLS.
+//!
+//! This module manages the connections. Interpreting the responses is left to the client.
 
 use crate::{
     error::Error,
@@ -35,38 +36,39 @@ use tokio_tungstenite::{
     tungstenite::{self, client::IntoClientRequest, protocol::WebSocketConfig},
 };
 
-/// Limit on idle connections kept for later requests; more than a handful of requests at once is rare.
+/// Maximum number of idle connections. More than a few concurrent requests are rare.
 const MAX_IDLE: usize = 4;
-/// A connection that was idle for longer is not reused: the engines close idle connections after some tens of seconds,
-/// and a runtime that was held up has not noticed.
+/// Maximum idle time before a connection is discarded. The engines close idle connections after tens of seconds, and a
+/// stalled runtime may not have noticed yet.
 const FRESH: Duration = Duration::from_secs(10);
-/// Files are read in chunks of this size.
+/// Chunk size for reading files, in bytes.
 const CHUNK: usize = 128 * 1024;
-/// Boundary of multipart bodies. Long and unusual enough not to occur in an image, as in browsers and Go; fixed, so that
-/// equal requests are equal values.
+/// Boundary for multipart bodies. It is long enough not to occur in an image, and fixed so that identical requests
+/// produce identical bytes.
 const BOUNDARY: &str = "stead-8f1b6f0a7d3c4e52b9c1-4d0e9a6b3f7c2e58a1d4";
 
-/// Length limit of a websocket message. Events and chunks of files are some KiB; migrations send chunks of 4 MiB.
+/// Maximum size of a WebSocket message. Events are a few KiB, and migrations send 4 MiB chunks.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
-/// Length limit of an error answer, which is a sentence or two in an envelope.
+/// Maximum size of an error response, which normally contains one or two sentences.
 const MAX_REFUSAL_BYTES: u64 = 64 << 10;
 
-/// A websocket over either transport.
+/// A WebSocket over either a Unix socket or TLS.
 pub(crate) type WebSocket = WebSocketStream<ReadsOn<Box<dyn Stream>>>;
 
-/// The byte stream under a connection.
+/// The byte stream underlying a connection.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Stream for S {}
 
-/// The byte stream under a websocket: what is written to a peer that has hung up is dropped, and what the peer had sent
-/// before can still be read, up to the end. The websocket answers pings while it reads; an engine that pings, sends
-/// the last output and closes would otherwise cost that output, because the answer to the ping can no longer be sent.
+/// A stream that discards writes after the peer has closed the connection, so that remaining data can still be read.
+///
+/// The WebSocket library replies to pings while reading. If the engine sends a ping and its last output and then
+/// closes, the failed reply would otherwise cause that output to be lost.
 #[derive(Debug)]
 pub(crate) struct ReadsOn<S> {
     inner: S,
-    /// A unix socket: after a reset everything that the peer had sent was still read, so a reset is an end. Over TCP it
-    /// is not: a reset discards what has arrived.
+    /// Whether this is a Unix socket, where a reset arrives after all data and can be treated as EOF. A TCP reset
+    /// discards unread data, so it remains an error.
     local: bool,
     hung_up: bool,
 }
@@ -76,7 +78,7 @@ impl<S> ReadsOn<S> {
         Self { inner, local, hung_up: false }
     }
 
-    /// The result of writing: a hang-up becomes `instead`.
+    /// Converts a write error caused by a closed peer into a success with the value `fallback`.
     fn dropped<T>(&mut self, result: Poll<io::Result<T>>, instead: T) -> Poll<io::Result<T>> {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected};
         match result {
@@ -134,21 +136,21 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadsOn<S> {
     }
 }
 
-/// Body of an outgoing request.
+/// The body of an outgoing request.
 type OutBody = BoxBody<Bytes, io::Error>;
 
-/// Address of an engine.
+/// The address of an Incus or LXD server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Endpoint {
-    /// Its unix socket.
+    /// The path of a local Unix socket.
     Unix(PathBuf),
     /// HTTPS with a pinned server certificate.
     Https {
-        /// `address:port`.
+        /// The server's `address:port`.
         address: String,
-        /// SHA-256 of the only certificate that is accepted, hexadecimal.
+        /// The SHA-256 fingerprint of the server's certificate, in hexadecimal. No other certificate is accepted.
         fingerprint: String,
-        /// The client certificate; without one the server treats the client as untrusted.
+        /// The client certificate. Without one, the server treats the client as untrusted.
         identity: Option<Identity>,
     },
 }
@@ -162,12 +164,12 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// A client certificate and its key, PEM.
+/// A client certificate and its private key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The certificate.
+    /// The certificate, in PEM format.
     pub certificate_pem: String,
-    /// Its key, a secret.
+    /// The private key, in PEM format. `Debug` does not print it.
     pub key_pem: String,
 }
 
@@ -177,29 +179,29 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// A raw answer, not yet parsed.
+/// A raw HTTP response.
 #[derive(Debug, Clone)]
 pub struct Answer {
-    /// HTTP status.
+    /// The HTTP status code.
     pub status: http::StatusCode,
-    /// HTTP headers.
+    /// The response headers.
     pub headers: http::HeaderMap,
-    /// The whole body.
+    /// The complete response body.
     pub body: Bytes,
 }
 
 impl Answer {
-    /// Value of a header, if it is there and is text.
+    /// Returns the value of a header, if it is present and valid text.
     pub fn header(&self, name: impl http::header::AsHeaderName) -> Option<&str> {
         self.headers.get(name).and_then(|v| v.to_str().ok())
     }
 }
 
-/// Sends requests to one endpoint. Connections are kept and reused.
+/// Sends requests to one endpoint, reusing connections.
 pub struct Transport {
     endpoint: Endpoint,
     tls: Option<tokio_rustls::TlsConnector>,
-    /// Idle connections, each with the time it became idle.
+    /// Idle connections, each with the time at which it became idle.
     idle: Mutex<Vec<(Instant, SendRequest<OutBody>)>>,
     losses: AtomicU64,
 }
@@ -211,10 +213,10 @@ impl fmt::Debug for Transport {
 }
 
 impl Transport {
-    /// Makes a transport; it connects with the first request.
+    /// Creates a transport. It connects on the first request.
     ///
     /// # Errors
-    /// The identity is unusable.
+    /// Fails if the TLS identity is invalid.
     pub fn new(endpoint: Endpoint) -> Result<Self, Error> {
         let tls = match &endpoint {
             Endpoint::Unix(_) => None,
@@ -226,28 +228,28 @@ impl Transport {
         Ok(Self { endpoint, tls, idle: Mutex::new(Vec::new()), losses: AtomicU64::new(0) })
     }
 
-    /// The endpoint it sends to.
+    /// Returns the server's endpoint.
     pub fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
-    /// Number of connections that could not be made or broke. While it stays the same, the server was not restarted.
+    /// Returns how many connections have failed or been lost. If the count is unchanged, the server has not restarted.
     pub fn losses(&self) -> u64 {
         self.losses.load(Ordering::Relaxed)
     }
 
-    /// Sends a request and reads the whole answer.
+    /// Sends a request and reads the complete response.
     ///
     /// # Errors
-    /// [`Error::Timeout`] and [`Error::TooLong`] beyond the request's limits; any error of connecting and of HTTP.
+    /// Returns [`Error::Timeout`] or [`Error::TooLong`] if the request's limits are exceeded, or a connection error.
     pub async fn send(&self, request: &Request) -> Result<Answer, Error> {
         self.in_time(request, self.exchange(request, None)).await
     }
 
-    /// Sends a request and writes the body of a successful answer to a file, whole or not at all. The body of any other
-    /// answer is returned with it.
+    /// Sends a request and atomically writes the body of a successful response to a file. For an error response, the
+    /// body is returned instead.
     ///
     /// # Errors
-    /// As [`Self::send`]; [`Error::Write`] for the file.
+    /// Returns the errors of [`Self::send`], and [`Error::Write`] if the file cannot be written.
     pub async fn download(&self, request: &Request, to: &Path) -> Result<Answer, Error> {
         let mut beside = to.as_os_str().to_owned();
         beside.push(".part");
@@ -260,7 +262,7 @@ impl Transport {
                 Ok(answer)
             }
             other => {
-                // The file may not exist yet.
+                // Ignore the error, because the file may not have been created yet.
                 let _ = tokio::fs::remove_file(&beside).await;
                 other
             }
@@ -284,7 +286,7 @@ impl Transport {
             }
             _ => {
                 let mut whole = Vec::new();
-                // An error answer is read even if the request allows only a short one.
+                // Read an error response even if it exceeds the request's size limit.
                 let mut left = match status.is_success() {
                     true => request.limit_bytes(),
                     false => request.limit_bytes().max(MAX_REFUSAL_BYTES),
@@ -299,15 +301,12 @@ impl Transport {
         Ok(Answer { status, headers, body: answer })
     }
 
-    /// Opens a websocket; the inner error is the answer of a server that refused to.
-    ///
-    /// # Errors
-    /// Any error of connecting and of HTTP.
+    /// Opens a WebSocket. If the server rejects the upgrade, the inner error is its response.
     pub(crate) async fn websocket(&self, request: &Request) -> Result<Result<WebSocket, Answer>, Error> {
         self.in_time(request, async {
             let stream = self.connect().await.inspect_err(|_| self.lost())?;
             let broke = |source| Error::WebSocket { request: request.to_string(), source: Box::new(source) };
-            // Only the handshake uses the scheme: the stream below has TLS already, if it is to have it.
+            // The scheme only affects the handshake. The underlying stream already uses TLS where required.
             let http =
                 format!("ws://{}{}", self.host(), request.path()).into_client_request().map_err(broke)?;
             let config = WebSocketConfig::default()
@@ -333,7 +332,7 @@ impl Transport {
         .await
     }
 
-    /// Opens a new connection, outside the pool.
+    /// Opens a new connection that is not part of the pool.
     async fn connect(&self) -> Result<Box<dyn Stream>, Error> {
         let failed = |source| Error::Connect { endpoint: self.endpoint.to_string(), source };
         match &self.endpoint {
@@ -363,8 +362,10 @@ impl Transport {
         }
     }
 
-    /// Sends a request and reads the head of the answer. The server may just have closed a kept connection: the request
-    /// is then sent again on a new one, if the server cannot have received it or it changes nothing (`GET`).
+    /// Sends a request and reads the response headers.
+    ///
+    /// If the server has just closed a reused connection, the request is retried on a new one. This happens only for a
+    /// `GET`, or if the server cannot have received the request.
     async fn begin(
         &self,
         request: &Request,
@@ -395,7 +396,7 @@ impl Transport {
         Ok((connection, response))
     }
 
-    /// The next piece of an answer's body; fails when it is longer than `left` allows.
+    /// Reads the next chunk of a response body. Fails if it exceeds the remaining size limit, `left`.
     async fn piece(
         &self,
         request: &Request,
@@ -417,7 +418,7 @@ impl Transport {
         Ok(None)
     }
 
-    /// Takes a kept connection that is still usable.
+    /// Takes a usable idle connection from the pool.
     async fn kept(&self) -> Option<SendRequest<OutBody>> {
         loop {
             let (since, mut connection) = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop()?;
@@ -437,7 +438,7 @@ impl Transport {
         self.losses.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Value of the `Host` header. The engines ignore it, but HTTP/1.1 requires one.
+    /// Returns the `Host` header value. The engines ignore it, but HTTP/1.1 requires one.
     fn host(&self) -> &str {
         match &self.endpoint {
             Endpoint::Unix(_) => "localhost",
@@ -490,7 +491,7 @@ where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    // Ends when the sender is dropped or the server closes; its error then reaches the request in flight.
+    // The task exits when the sender is dropped or the server closes. Errors are reported to the request in flight.
     tokio::spawn(connection);
     Ok(sender)
 }
@@ -499,7 +500,7 @@ fn full(bytes: Bytes) -> OutBody {
     Full::new(bytes).map_err(|never| match never {}).boxed()
 }
 
-/// Length of a source in bytes, and a body that streams it.
+/// Returns the length of a source in bytes, and a body that streams it.
 async fn open(source: &Source) -> Result<(u64, OutBody), Error> {
     match source {
         Source::Bytes(bytes) => Ok((bytes.len() as u64, full(bytes.clone()))),
@@ -528,7 +529,8 @@ async fn open_file(
     Ok((length, SyncStream(Mutex::new(Box::pin(chunks)))))
 }
 
-/// Makes a stream `Sync`, as hyper's boxed body requires. The lock is never contended: the stream is polled by `&mut`.
+/// Makes a stream `Sync`, as hyper's boxed body requires. The lock is never contended, because polling takes `&mut
+/// self`.
 struct SyncStream<S>(Mutex<Pin<Box<S>>>);
 
 impl<S: futures_util::Stream> futures_util::Stream for SyncStream<S> {
@@ -554,7 +556,7 @@ async fn multipart(parts: &[Part]) -> Result<OutBody, Error> {
     Ok(BodyExt::boxed(StreamBody::new(stream::iter(pieces).flatten().map(|c| c.map(Frame::data)))))
 }
 
-/// The header lines of a part. Quotes, backslashes and line ends in file names become `_`.
+/// Formats the headers of a multipart part. Quotes, backslashes and newlines in the file name are replaced with `_`.
 fn part_head(part: &Part) -> String {
     let name = part.file_name.replace(['"', '\\', '\r', '\n'], "_");
     format!(
@@ -573,8 +575,8 @@ mod tests {
         body.collect().await.unwrap().to_bytes().to_vec()
     }
 
-    /// Both ways in which an engine can be gone when its ping is answered: it has closed the connection before the
-    /// answer (the write fails), or with the answer unread (the next read is a reset).
+    /// Covers both ways in which the server can close after a ping: before the reply is sent, so the write fails, or
+    /// with the reply unread, so the next read gets a reset.
     #[tokio::test]
     async fn output_after_a_ping_survives_a_hang_up() {
         use tokio_tungstenite::tungstenite::{Message, protocol::Role};
@@ -606,7 +608,7 @@ mod tests {
             }
             let expected: &[u8] = if reads_the_answer { b"last" } else { b"firstlast" };
             assert_eq!(output, expected);
-            // What is written from now on is dropped.
+            // Further writes are discarded.
             client.send(Message::Binary(Bytes::from_static(b"input"))).await.ok();
         }
     }
@@ -644,7 +646,7 @@ mod tests {
         assert!(e.is_silence());
     }
 
-    /// A server that answers every request on every connection; returns the count of connections.
+    /// Starts a server that responds to every request, and returns its connection counter.
     fn server(socket: &Path) -> Arc<AtomicU64> {
         use std::io::{BufRead, BufReader, Write};
         let listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
@@ -682,7 +684,7 @@ mod tests {
             *since -= FRESH;
         }
         t.send(&Request::get("/1.0")).await.unwrap();
-        // An old connection counts as lost: the server may have been restarted.
+        // An expired connection counts as lost, because the server may have restarted.
         assert_eq!((connections.load(Ordering::Relaxed), t.losses()), (2, 1));
     }
 

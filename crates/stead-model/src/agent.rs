@@ -1,27 +1,29 @@
-//! Messages of the agent API: HTTPS (HTTP/1.1) with mutual TLS on [`crate::node::AGENT_PORT`], JSON bodies. Requests and
-//! answers carry [`PROTOCOL`] in the header [`PROTOCOL_HEADER`].
+//! Request and response types for the agent API.
 //!
-//! | method and path | request | answer |
+//! The API uses JSON over HTTP/1.1 with mutual TLS, on [`crate::node::AGENT_PORT`]. Every request and response carries
+//! [`PROTOCOL`] in the [`PROTOCOL_HEADER`] header.
+//!
+//! | Method and path | Request | Response |
 //! |---|---|---|
 //! | `GET /v1/status` | | [`NodeStatus`] |
-//! | `GET /v1/logs?service=NAME&tail=N&follow=BOOL` | | text, streamed; `service=node` (default) is the node's own log |
-//! | `POST /v1/exec` with `Upgrade: stead-exec` | frames, see [`ExecRequest`] | frames |
-//! | `GET /v1/files?path=P` | | a tar of the file or tree, top entry named by P's last part |
-//! | `PUT /v1/files?path=P` | a tar, unpacked in directory P | 204 |
-//! | `GET /v1/engine` | | [`EngineStatus`], asked of the engine now and not as last seen |
+//! | `GET /v1/logs?service=NAME&tail=N&follow=BOOL` | | streamed text; `service` defaults to `node`, the node's own log |
+//! | `POST /v1/exec` with `Upgrade: stead-exec` | frames; see [`ExecRequest`] | frames |
+//! | `GET /v1/files?path=P` | | a tar archive whose top-level entry is the last component of P |
+//! | `PUT /v1/files?path=P` | a tar archive to unpack into P | 204 |
+//! | `GET /v1/engine` | | the current, uncached [`EngineStatus`] |
 //! | `POST /v1/engine/join-token` | [`JoinTokenRequest`] | [`Token`] |
-//! | `POST /v1/engine/join` | [`JoinRequest`] | [`EngineStatus`] once joined |
-//! | `POST /v1/engine/access` | [`AccessRequest`] | [`Access`]: what the engine's stock client needs |
+//! | `POST /v1/engine/join` | [`JoinRequest`] | [`EngineStatus`] after joining |
+//! | `POST /v1/engine/access` | [`AccessRequest`] | [`Access`], the configuration for the engine's own client |
 //! | `POST /v1/engine/trust-token` | [`TrustTokenRequest`] | [`Token`] |
-//! | `POST /v1/engine/remove` | [`RemoveMemberRequest`] | 204: evacuated (unless forced) and removed |
-//! | `POST /v1/engine/restore` | [`RestoreMemberRequest`] | 204: no longer evacuated; one that is not there is fine |
-//! | `POST /v1/engine/backup` | | 204: the cluster can be made again from the directory [`BACKUP`] in the engine's own |
-//! | `POST /v1/engine/rest` | | 204: the node's workloads are stopped, and run again when it does |
-//! | `POST /v1/engine/reset` | [`ResetRequest`] | 204: no member any more, or the first one of a cluster made from a backup |
-//! | `GET /v1/engine/instances` | | `[`[`InstanceStatus`]`]` of the whole cluster |
-//! | `POST /v1/reboot`, `POST /v1/shutdown` | [`StopRequest`] | 202; then services stop in order |
+//! | `POST /v1/engine/remove` | [`RemoveMemberRequest`] | 204 after evacuating (unless forced) and removing the member |
+//! | `POST /v1/engine/restore` | [`RestoreMemberRequest`] | 204 after restoring the member, or if it does not exist |
+//! | `POST /v1/engine/backup` | | 204 after writing a backup to [`BACKUP`] |
+//! | `POST /v1/engine/rest` | | 204 after stopping the node's workloads until its next boot |
+//! | `POST /v1/engine/reset` | [`ResetRequest`] | 204 after leaving the cluster or restoring it from a backup |
+//! | `GET /v1/engine/instances` | | a list of [`InstanceStatus`] for all members |
+//! | `POST /v1/reboot`, `POST /v1/shutdown` | [`StopRequest`] | 202; the services then stop in order |
 //!
-//! Errors are any 4xx/5xx with an [`ErrorBody`].
+//! Errors use a 4xx or 5xx status with an [`ErrorBody`].
 
 use crate::{
     EngineFacts,
@@ -31,328 +33,311 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
-/// Version of this protocol. It grows with every change that the other side would misread; what each number changed is
-/// listed in `docs/agent-api.md`.
+/// The protocol version. Increment it for any change that the other side would misinterpret, and describe the change in
+/// `docs/agent-api.md`.
 pub const PROTOCOL: u32 = 2;
-/// Header of requests and answers that carries the sender's [`PROTOCOL`].
+/// The HTTP header that carries the sender's [`PROTOCOL`].
 pub const PROTOCOL_HEADER: &str = "stead-agent-protocol";
-/// The protocol of agents that do not name theirs.
+/// The version assumed for agents that do not send [`PROTOCOL_HEADER`].
 pub const FIRST_PROTOCOL: u32 = 1;
 
-/// Body of every answer that is an error.
+/// The body of an error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorBody {
-    /// What failed, a lowercase fragment with its causes.
+    /// A lowercase description of the failure and its causes.
     pub error: String,
-    /// How to fix it, when that is known.
+    /// A suggested fix, if one is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 
-/// How far a node is.
+/// A node's lifecycle phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodePhase {
-    /// Mounting, loading, configuring.
+    /// The node is mounting filesystems, loading modules and applying its configuration.
     Booting,
-    /// Services are being started.
+    /// Services are starting.
     Starting,
     /// All services are ready.
     Running,
-    /// A service is failing; the node itself is well.
+    /// A service is failing, but the node is otherwise healthy.
     Degraded,
-    /// The boot could not be completed; see [`NodeStatus::rescue`].
+    /// The boot failed. [`NodeStatus::rescue`] has the reason.
     Rescue,
-    /// Shutting down or rebooting.
+    /// The node is shutting down or rebooting.
     Stopping,
 }
 
-/// `GET /v1/status`.
+/// The response to `GET /v1/status`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its name.
     pub name: NodeName,
-    /// Cluster.
     pub cluster: String,
-    /// How far it is.
     pub phase: NodePhase,
-    /// New at each boot (from the kernel in a VM, random in a namespace).
+    /// Changes on every boot. A VM uses the kernel's boot ID, and a namespace node generates a random one.
     pub boot_id: String,
-    /// Milliseconds since the node's init began.
+    /// Milliseconds since the node's init process started.
     pub uptime_ms: u64,
-    /// What happened when, in order; the newest 500 events.
+    /// The 500 most recent events, oldest first.
     pub timeline: Vec<TimelineEvent>,
-    /// Every service.
     pub services: Vec<ServiceStatus>,
-    /// Every disk rule's outcome.
+    /// The outcome of each disk rule.
     pub disks: Vec<DiskStatus>,
-    /// What else the operator should know, such as state lost at reboot.
+    /// Warnings for the operator, such as state that will be lost on reboot.
     pub warnings: Vec<String>,
-    /// What the cluster file or the image asks for and the node could not do: a kernel parameter of the cluster file, a step at
-    /// boot, a disk that it must not format; and disks that are full or cannot be written.
+    /// Requirements of the cluster file or image that the node could not meet, such as a rejected sysctl, a failed boot
+    /// command or a disk that cannot safely be formatted. Also lists full and read-only disks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unmet: Vec<String>,
-    /// Why it is in rescue.
+    /// The reason why the node entered the rescue phase.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rescue: Option<String>,
-    /// The engine, when it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<EngineStatus>,
-    /// Addresses on its interfaces, without link-local ones.
+    /// The node's IP addresses, excluding link-local ones.
     pub addresses: Vec<String>,
-    /// `uname -r`.
+    /// The kernel release, as printed by `uname -r`.
     pub kernel: String,
-    /// Resident memory of the agent itself, bytes.
     pub agent_rss_bytes: u64,
-    /// Version of the agent.
+    /// The agent's version.
     pub version: String,
 }
 
-/// A service without a readiness check counts as up once it has lived this long: what ends at once was never up.
+/// How long a service without a readiness check must run before it counts as up. This excludes services that exit
+/// immediately.
 const SETTLED_MS: u64 = 250;
 
 impl NodeStatus {
-    /// Whether every service that is ready has shown it: by passing its readiness check, or by living for a while.
+    /// Returns whether every ready service has passed its readiness check or has been running long enough.
     pub fn settled(&self) -> bool {
         let ready = |s: &&ServiceStatus| s.state == ServiceState::Ready;
         self.services.iter().filter(ready).all(|s| s.checked || s.since_ms + SETTLED_MS <= self.uptime_ms)
     }
 }
 
-/// One event of a node's life.
+/// An entry in a node's timeline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimelineEvent {
-    /// Milliseconds since the node's init began.
+    /// Milliseconds since the node's init process started.
     pub at_ms: u64,
-    /// What kind of event; programs read this, never the text.
+    /// The machine-readable event type. Programs must use this instead of parsing `event`.
     pub kind: EventKind,
-    /// The event for a person, e.g. `root mounted`, `service incusd ready`.
+    /// A human-readable description, such as `root mounted` or `service incusd ready`.
     pub event: String,
 }
 
-/// What kind of event an entry of the timeline is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EventKind {
-    /// A stage of the boot is done.
+    /// A boot stage completed.
     Boot,
-    /// Interfaces are configured, or a lease was obtained.
+    /// The interfaces were configured, or a DHCP lease was obtained.
     Network,
-    /// A disk rule has its outcome.
+    /// A disk rule was applied.
     Disk,
-    /// The agent listens, or there is none.
+    /// The agent started listening, or the node has no agent.
     Agent,
     /// An onboot command succeeded.
     OnbootDone,
-    /// A service was started, for the first time or again.
+    /// A service was started or restarted.
     ServiceStarted,
     /// A service passed its readiness check.
     ServiceReady,
-    /// A service ended without being asked to, or could not be started.
+    /// A service exited unexpectedly or failed to start.
     ServiceEnded,
-    /// A service was stopped because the node stops.
+    /// A service was stopped during shutdown.
     ServiceStopped,
-    /// Every service is ready for the first time.
+    /// All services became ready for the first time.
     Running,
-    /// The engine's bootstrap or membership went a step further.
+    /// The engine's bootstrap or cluster membership made progress.
     Engine,
-    /// Memory ran out, and a step was taken against it, or none was left.
+    /// The node responded to memory pressure, or had no response left to try.
     Pressure,
-    /// The machine stood still, and its clock was set.
+    /// The clock was corrected after the machine had been paused.
     Clock,
-    /// The boot cannot be completed.
+    /// The boot failed.
     Rescue,
-    /// The node stops: somebody asked for it, or its services have stopped.
+    /// A shutdown was requested, or the services have finished stopping.
     Stop,
 }
 
-/// State of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServiceState {
-    /// Waits for others.
+    /// Waiting for the services that it depends on.
     Waiting,
-    /// Runs, not yet ready.
+    /// Running, but not yet ready.
     Starting,
-    /// Runs and is ready.
+    /// Running and ready.
     Ready,
-    /// Ended; will be started again after a pause.
+    /// Exited, and will be restarted after a delay.
     Backoff,
-    /// Ended and stays so, by its restart policy (exit 0).
+    /// Exited successfully, and its restart policy does not restart it.
     Done,
-    /// Ended and stays so, with failure.
+    /// Failed, and its restart policy does not restart it.
     Failed,
     /// Stopped on request.
     Stopped,
 }
 
-/// One service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceStatus {
-    /// Its name.
     pub name: String,
-    /// Its state.
     pub state: ServiceState,
-    /// When it came into this state, or was last started in it: milliseconds since the node's init began, as
-    /// [`NodeStatus::uptime_ms`].
+    /// When the service entered this state or was last started, on the same clock as [`NodeStatus::uptime_ms`].
     pub since_ms: u64,
-    /// Whether this run has passed a readiness check. A service without one is [`ServiceState::Ready`] as soon as it
-    /// is started, which proves nothing.
+    /// Whether the current process has passed a readiness check. A service without a check is [`ServiceState::Ready`]
+    /// as soon as it starts, even if it is about to fail.
     pub checked: bool,
-    /// Process id in the node, when it runs.
+    /// The PID inside the node, if the service is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid: Option<u32>,
-    /// How often it was started again.
     pub restarts: u32,
-    /// How it ended last, e.g. `exit 1`, `signal KILL`, `cannot start: …`.
+    /// Describes the last exit, such as `exit 1`, `signal KILL` or `cannot start: …`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_exit: Option<String>,
 }
 
-/// Outcome of a disk rule.
+/// The result of applying a disk rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskStatus {
-    /// The rule.
+    /// The name of the rule.
     pub name: String,
-    /// The device, when one matched.
+    /// The matching device, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<String>,
-    /// What came of it.
     pub outcome: DiskOutcome,
-    /// Details for a person.
+    /// Human-readable details.
     pub detail: String,
 }
 
-/// What came of a disk rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskOutcome {
-    /// It was blank and has been formatted (and mounted when asked).
+    /// The device was blank, so it was formatted, and mounted if the rule requires it.
     Formatted,
-    /// It had its filesystem and was mounted (or found).
+    /// The device already had the expected filesystem.
     Found,
-    /// It carries something else or something damaged: left alone.
+    /// The device contains other or damaged data, so it was left untouched.
     Refused,
-    /// No device matched.
+    /// No device matched the rule.
     Missing,
 }
 
-/// How far an engine is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EngineState {
-    /// Its API does not answer yet.
+    /// The engine's API is not responding yet.
     Starting,
-    /// It answers and waits for a join token.
+    /// The engine is running and waiting for a join token.
     Waiting,
-    /// Being initialised or joining.
+    /// The engine is initializing or joining a cluster.
     Forming,
-    /// Others can join through it, while it is not ready itself; Kubernetes only.
+    /// Other nodes can join through this one, but it is not ready yet. Kubernetes only.
     Serving,
-    /// A member, and the cluster says it is online.
+    /// The node is a member, and the cluster reports it as online.
     Online,
-    /// A member, but the cluster cannot be asked or says it is offline.
+    /// The node is a member, but the cluster is unreachable or reports it as offline.
     Offline,
-    /// Evacuated.
     Evacuated,
-    /// Bootstrap failed; it is tried again.
+    /// Bootstrap failed and will be retried.
     Failed,
 }
 
-/// The engine on a node.
+/// The status of a node's engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineStatus {
-    /// Which.
     pub kind: EngineKind,
-    /// How far.
     pub state: EngineState,
-    /// Its version, once it answers.
+    /// The engine version, once its API responds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Why it failed, or what it waits for.
+    /// Explains the failure, or what the engine is waiting for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// PEM of the cluster's (or server's) certificate, once it answers.
+    /// The cluster or server certificate in PEM format, once the API responds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
-    /// Whether it leads the cluster's database, as it said last: its stop hands the lead over, which takes time.
+    /// Whether the node was the database leader at the last check. Stopping the leader is slower, because leadership
+    /// must be transferred.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leads: bool,
-    /// It failed for a reason that no further try changes: what it is asked to be cannot be.
+    /// Whether bootstrap failed because the configuration is invalid, so that retrying cannot help.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub refused: bool,
 }
 
-/// An instance as the engine lists it.
+/// An instance, as reported by the engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstanceStatus {
-    /// Its name.
     pub name: String,
-    /// Cluster member it is on.
+    /// The cluster member that hosts the instance.
     pub node: String,
-    /// The engine's word: `Running`, `Stopped`, …
+    /// The engine's status string, such as `Running` or `Stopped`.
     pub state: String,
-    /// Global addresses of its interfaces.
+    /// The instance's global-scope IP addresses.
     pub addresses: Vec<String>,
 }
 
-/// Asks a member for a one-time token with which `member` may join.
+/// Requests a one-time join token for a new member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinTokenRequest {
-    /// The new member's name.
     pub member: NodeName,
-    /// Where its engine answers: a member that was renamed in the engine is found by this.
+    /// The address of the new member's engine. It identifies an existing member that was renamed in the engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SocketAddr>,
-    /// Whether it joins as a control plane; for Kubernetes. The token then has the cluster's keys.
+    /// Whether the node joins as a Kubernetes control plane. The token then includes the cluster's private keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub control_plane: bool,
-    /// What it had is lost for good: a member of its name that does not answer is removed, though it had instances.
+    /// Whether the node's previous state is permanently lost. An unreachable member with the same name is then removed,
+    /// even if it has instances.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaces: bool,
 }
 
-/// Asks for all that the engine's stock client needs, and has the engine trust the client's certificate. The client's key
-/// stays where it is: beside the files of the answer the client keeps its own certificate as [`CLIENT_CERTIFICATE`] and its
-/// key as [`CLIENT_KEY`], and files of the answer may refer to these.
+/// Requests a configuration for the engine's own client, and makes the engine trust the client's certificate.
+///
+/// The client's private key is never sent. The client stores it as [`CLIENT_KEY`] and its certificate as
+/// [`CLIENT_CERTIFICATE`], next to the returned files, which may refer to them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AccessRequest {
-    /// What the client calls the cluster.
+    /// The name for the cluster in the client's configuration.
     pub cluster: ClusterName,
-    /// Where the client reaches the engine's API.
+    /// The address at which the client can reach the engine's API.
     pub address: SocketAddr,
-    /// The client's directory for all of this, absolute.
+    /// The absolute path of the client's configuration directory.
     pub directory: PathBuf,
-    /// Name of the client in the engine's trust store.
+    /// The client's name in the engine's trust store.
     pub client: String,
-    /// The client's certificate, PEM.
     pub certificate_pem: String,
 }
 
-/// Requests a one-time token with which a client can add its own certificate to the trust store of Incus or LXD.
+/// Requests a one-time token that lets a client add its certificate to the Incus or LXD trust store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrustTokenRequest {
-    /// Name of the client in the engine's trust store.
+    /// The client's name in the engine's trust store.
     pub client: String,
 }
 
-/// Name of the file with the client's own certificate, beside those of an [`Access`].
+/// The file name of the client's certificate, in the same directory as the [`Access`] files.
 pub const CLIENT_CERTIFICATE: &str = "client.crt";
-/// Name of the file with the client's own key.
+/// The file name of the client's private key.
 pub const CLIENT_KEY: &str = "client.key";
 
-/// What the engine's stock client needs.
+/// The configuration for the engine's own client, such as `incus` or `kubectl`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
-    /// Environment variables of the client.
+    /// Environment variables to set for the client.
     pub environment: BTreeMap<String, String>,
-    /// Files in the client's directory.
+    /// Files to write to the client's configuration directory.
     pub files: Vec<AccessFile>,
 }
 
 impl Access {
-    /// The configuration of `incus` or `lxc`, with the cluster as its only remote. `certificate` is the engine's, in PEM.
+    /// Builds an `incus` or `lxc` configuration with the cluster as its only remote. `certificate` is the engine's PEM
+    /// certificate.
     pub fn with_remote(engine: &EngineFacts, request: &AccessRequest, certificate: &str) -> Self {
         let name = request.cluster.as_str();
         let config = serde_json::json!({
@@ -372,21 +357,20 @@ impl Access {
             environment: BTreeMap::from([(engine.client_variable.to_owned(), directory)]),
             files: vec![
                 file(format!("servercerts/{name}.crt"), certificate.to_owned()),
-                // JSON is YAML; the clients rewrite the file in their own style when they change it.
+                // JSON is valid YAML. The clients reformat the file when they modify it.
                 file("config.yml".to_owned(), format!("{config:#}\n")),
             ],
         }
     }
 }
 
-/// One file of an [`Access`]. Its content may be a secret: `Debug` does not show it.
+/// A client configuration file. `Debug` omits the contents, which may be secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessFile {
-    /// Path below the client's directory.
+    /// The path relative to the client's configuration directory.
     pub name: String,
-    /// Mode bits; nobody but the owner gets any.
+    /// Permission bits. Only the owner has access.
     pub mode: u32,
-    /// Content.
     #[serde(with = "bytes_as_base64")]
     pub bytes: Vec<u8>,
 }
@@ -400,7 +384,7 @@ impl std::fmt::Debug for AccessFile {
     }
 }
 
-/// Bytes in JSON.
+/// Serializes bytes as a base64 string.
 mod bytes_as_base64 {
     use base64::{Engine as _, engine::general_purpose::STANDARD};
     use serde::{Deserialize, Deserializer, Serializer, de::Error as _};
@@ -414,10 +398,10 @@ mod bytes_as_base64 {
     }
 }
 
-/// A one-time token. A secret: never logged.
+/// A one-time token. It is a secret and must never be logged.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// As the engine gives it (base64 JSON).
+    /// The token in the engine's format, which is base64-encoded JSON.
     pub token: String,
 }
 impl std::fmt::Debug for Token {
@@ -426,98 +410,103 @@ impl std::fmt::Debug for Token {
     }
 }
 
-/// Has this node join the engine's cluster.
+/// Requests that the node joins the engine's cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// From another member's `join-token`.
+    /// A token from an existing member's `join-token` route.
     pub token: Token,
 }
 
-/// Removes a member from the engine's cluster. Ask another member than the one that goes.
+/// Requests the removal of a member. Send it to a member that will remain in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemoveMemberRequest {
-    /// Who goes.
     pub member: NodeName,
-    /// Where its engine answers: a member that was renamed in the engine is found by this.
+    /// The address of the member's engine. It identifies a member that was renamed in the engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SocketAddr>,
-    /// Do not evacuate, and remove it though it does not answer.
+    /// Skips evacuation, and removes the member even if it is unreachable.
     #[serde(default)]
     pub force: bool,
-    /// With `force`: refuse while it has instances. For Incus and LXD.
+    /// With `force`, fails if the member still has instances. Incus and LXD only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub if_unused: bool,
-    /// Only move its work away. Kubernetes: its machine is restarted, and it is restored then. Incus and LXD: it is removed next;
-    /// asked of itself, it also deletes what failed copies have left in its pools.
+    /// Moves the workloads off the member without removing it.
+    ///
+    /// On Kubernetes, this precedes a restart of the machine, after which the member is restored. On Incus and LXD, it
+    /// precedes the removal; if sent to the member itself, it also deletes the leftovers of failed copies in its pools.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stays: bool,
 }
 
-/// Takes back a member whose removal was begun: once what this node does about it has ended, one that is only evacuated is
-/// restored.
+/// Cancels an interrupted removal. The node waits for its own work on the removal to finish, then restores the member
+/// if it is only evacuated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreMemberRequest {
-    /// Who stays.
     pub member: NodeName,
-    /// Where its engine answers: a member that was renamed in the engine is found by this.
+    /// The address of the member's engine. It identifies a member that was renamed in the engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SocketAddr>,
 }
 
-/// The directory, below the engine's own, with the last backup: what a cluster is made from again. It has its keys.
+/// The subdirectory of the engine's directory that holds the latest cluster backup, including private keys.
 pub const BACKUP: &str = "backup";
 
-/// Ends a node's membership, whatever the other members say; its engine then waits for a token. For Kubernetes.
+/// Resets a Kubernetes node without consulting the other members. Its engine then waits for a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResetRequest {
-    /// The node is then the first of a cluster that is made from the backup in its directory [`BACKUP`].
+    /// Restores the cluster from the backup in [`BACKUP`] instead, with this node as its first member.
     pub from_backup: bool,
 }
 
-/// Shutdown or reboot.
+/// Requests a shutdown or reboot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopRequest {
-    /// Services get this long, all together, before they are killed.
+    /// The total time that services have to stop before they are killed, in seconds.
     pub deadline_s: u32,
 }
 
-/// First frame of an exec stream, client to node.
+/// The first frame of an exec stream, sent by the client.
 ///
-/// Frames both ways: one byte kind, four bytes big-endian length (at most 64 KiB), payload. Kinds: 0 request (this,
-/// JSON), 1 stdin, 2 stdout, 3 stderr, 4 stdin closed (client) , 5 resize ([`Size`], JSON), 6 signal (number, one byte),
-/// 7 exit ([`ExecExit`], JSON, last frame from the node).
+/// Each frame has a one-byte kind, a four-byte big-endian length (at most 64 KiB) and a payload:
+///
+/// | Kind | Payload |
+/// |---|---|
+/// | 0 | this request, as JSON |
+/// | 1, 2, 3 | stdin, stdout or stderr data |
+/// | 4 | empty; the client closed stdin |
+/// | 5 | a new terminal [`Size`], as JSON |
+/// | 6 | a one-byte signal number |
+/// | 7 | the [`ExecExit`], as JSON; the node's last frame |
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExecRequest {
-    /// Argument vector; no shell.
+    /// The program and its arguments. No shell is involved.
     pub command: Vec<String>,
-    /// Added to a minimal environment.
+    /// Variables to add to a minimal default environment.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
-    /// Working directory; `/root` or `/` when absent.
+    /// The working directory. Defaults to `/root`, or `/` if that does not exist.
     #[serde(default)]
     pub cwd: Option<String>,
-    /// With a terminal of this size; stderr then comes as stdout.
+    /// Allocates a terminal of this size. Standard error is then merged into standard output.
     #[serde(default)]
     pub tty: Option<Size>,
 }
 
-/// Size of a terminal, in characters.
+/// A terminal size, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Size {
-    /// Rows.
     pub rows: u16,
-    /// Columns.
     pub columns: u16,
 }
 
-/// How a command ended.
+/// The exit status of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecExit {
-    /// Exit code; 128 + signal when a signal ended it; 127 not found, 126 not executable.
+    /// The exit code: 128 plus the signal number if killed, 127 if not found, or 126 if not executable.
     pub code: i32,
-    /// Why it could not be run.
+    /// The reason why the command could not be started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -565,14 +554,14 @@ mod tests {
         assert!(!status(ready(1200), 1449).settled());
         assert!(status(ready(1200), 1450).settled());
         let checked = ServiceStatus { checked: true, ..ready(1200) };
-        assert!(status(checked, 1200).settled(), "it has passed its readiness check");
+        assert!(status(checked, 1200).settled(), "a service that passed its readiness check should be settled");
         let waiting = ServiceStatus { state: ServiceState::Waiting, ..ready(1200) };
-        assert!(status(waiting, 1240).settled(), "the phase tells of those that are not ready");
+        assert!(status(waiting, 1240).settled(), "services that are not ready should be ignored");
     }
 
     #[test]
     fn a_service_that_ends_again_and_again_is_never_up() {
-        // More starts than the timeline has room for.
+        // Restart more often than the timeline can record.
         for run in 0..1000 {
             let service = ServiceStatus { restarts: run, ..ready(u64::from(run) * 300) };
             for age in [0, 100, 199] {

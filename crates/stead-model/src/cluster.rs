@@ -1,4 +1,4 @@
-//! The cluster file: machines, networks and one engine.
+//! The cluster file, which describes a cluster's nodes, networks and engine.
 
 mod check;
 mod kubernetes;
@@ -31,28 +31,27 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-/// Limit on the nodes of a cluster file: a bridge takes 1023 of them (`BR_MAX_PORTS` in the kernel).
+/// Maximum number of nodes in a cluster. A Linux bridge has at most 1023 ports (`BR_MAX_PORTS`).
 pub const MAX_NODES: u32 = 1000;
 
-/// Kind of the engine that runs on the nodes.
+/// The software that manages workloads on the nodes.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema, Default,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum EngineKind {
-    /// No engine.
+    /// Run no engine.
     #[default]
     None,
-    /// Incus.
+    /// Run an Incus cluster.
     Incus,
-    /// LXD.
+    /// Run an LXD cluster.
     Lxd,
-    /// Kubernetes.
+    /// Run a Kubernetes cluster.
     Kubernetes,
 }
 
 impl EngineKind {
-    /// Whether there is no engine.
     pub fn is_none(&self) -> bool {
         *self == Self::None
     }
@@ -68,21 +67,21 @@ impl fmt::Display for EngineKind {
     }
 }
 
-/// How a machine is started.
+/// The technology that runs a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Hash)]
 #[serde(rename_all = "lowercase")]
 pub enum Backend {
-    /// Linux namespaces on this host's kernel.
+    /// Linux namespaces that share the host's kernel.
     Namespace,
-    /// QEMU, with KVM where it works.
+    /// A QEMU virtual machine, using KVM if it is available.
     Qemu,
-    /// Firecracker, which needs KVM.
+    /// A Firecracker microVM. Requires KVM.
     Firecracker,
-    /// System containers of a cluster of Incus or LXD that trusts this host.
+    /// A system container on a remote Incus or LXD cluster that trusts this host.
     Incus,
 }
 impl Backend {
-    /// Whether its machines boot the image's kernel, which needs memory, and do not run on the host's.
+    /// Returns whether machines boot the image's own kernel instead of sharing the host's.
     pub fn has_kernel(self) -> bool {
         match self {
             Self::Namespace | Self::Incus => false,
@@ -90,12 +89,12 @@ impl Backend {
         }
     }
 
-    /// Whether its rate limits accept a one-time burst.
+    /// Returns whether the backend's rate limits support a one-time burst.
     pub fn supports_bursts(self) -> bool {
         self == Self::Firecracker
     }
 
-    /// Its name as a feature, if images of the first release cannot run on it.
+    /// Returns the backend's name for error messages, if images from the first release cannot run on it.
     pub fn later_feature(self) -> Option<&'static str> {
         match self {
             Self::Namespace | Self::Qemu => None,
@@ -104,7 +103,7 @@ impl Backend {
         }
     }
 
-    /// Whether its machines run on other hosts, those of [`MachineDefaults::remote`].
+    /// Returns whether machines run on the remote cluster given by [`MachineDefaults::remote`].
     pub fn is_remote(self) -> bool {
         self == Self::Incus
     }
@@ -115,19 +114,19 @@ impl fmt::Display for Backend {
     }
 }
 
-/// The backend chosen in a cluster file: `auto`, or a backend's name.
+/// A backend name, or `auto`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema, Default, Hash)]
 #[serde(rename_all = "lowercase")]
 pub enum BackendChoice {
-    /// The best backend that works on this host; `stead doctor` says which one and why.
+    /// Use the best backend that works on this host. Run `stead doctor` to see which one is chosen and why.
     #[default]
     Auto,
-    /// A backend by name.
+    /// Use a specific backend.
     #[serde(untagged)]
     Fixed(Backend),
 }
 impl BackendChoice {
-    /// The chosen backend, or `auto` if the choice is automatic.
+    /// Returns the chosen backend, or the `auto` argument if the choice is automatic.
     pub fn or(self, auto: Backend) -> Backend {
         match self {
             Self::Auto => auto,
@@ -145,7 +144,7 @@ impl fmt::Display for BackendChoice {
         self.serialize(f)
     }
 }
-/// Implemented by hand: the error of a derived untagged variant would not list the valid names.
+/// Implemented manually, because the error for a derived untagged variant would not list the valid names.
 impl<'de> Deserialize<'de> for BackendChoice {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let word = String::deserialize(d)?;
@@ -157,72 +156,74 @@ impl<'de> Deserialize<'de> for BackendChoice {
     }
 }
 
-/// A cluster file.
+/// A cluster file, which describes a cluster's nodes, networks and engine.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSpec {
-    /// Name of the cluster, also its DNS domain.
+    /// The name of the cluster. It is also used as the DNS domain.
     pub name: ClusterName,
-    /// Image the nodes boot: a name in the store.
+    /// The name of the image that the nodes boot. It must exist in the local image store.
     pub image: ImageName,
-    /// Number of nodes (named node1, node2, …), numbers of them by role, or a list of them.
+    /// The nodes: a count (named node1, node2, …), a count per role, or a list of nodes.
     pub nodes: Nodes,
-    /// Settings by role.
+    /// Settings for each node role, keyed by role name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub roles: BTreeMap<NodeName, Role>,
-    /// Scheme for names and numbers of nodes.
+    /// The scheme for naming and numbering nodes.
     #[serde(default, skip_serializing_if = "Naming::is_plain")]
     pub naming: Naming,
-    /// Resources of each machine.
+    /// The default backend and resources for every node.
     #[serde(default)]
     pub machine: MachineDefaults,
-    /// Networks; if absent, one named `lan` with private prefixes. Agents, engine and instances use the first network.
+    /// The cluster's networks. Defaults to one private network named `lan`. The agents, the engine and instances use
+    /// the first network.
     #[serde(default)]
     pub networks: Vec<Network>,
-    /// Links between two nodes.
+    /// Point-to-point links between pairs of nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub links: Vec<LinkRule>,
-    /// Rules that give a prefix to networks and links without one: `192.168.{net}.{index}/24`, at most one for each address family.
+    /// Address templates for networks and links that have no prefix, such as `192.168.{net}.{index}/24`. At most one
+    /// per address family.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<String>,
-    /// Faults of links, on a timeline that begins when the cluster is up.
+    /// Network faults to inject. Their times are relative to the moment the cluster is up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub faults: Vec<FaultRule>,
-    /// The engine; if absent, the image's.
+    /// The engine to run. Defaults to the image's engine.
     #[serde(default)]
     pub engine: Option<Engine>,
-    /// Options of a Kubernetes cluster; for the engine `kubernetes` only.
+    /// Kubernetes options. Valid only if the engine is `kubernetes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<Kubernetes>,
-    /// Overlays put over the image at boot, in order.
+    /// Overlays to apply on top of the image at boot, in order.
     #[serde(default)]
     pub overlays: Vec<OverlaySource>,
-    /// Kernel parameters on every node.
+    /// Kernel parameters (sysctls) to set on every node.
     #[serde(default)]
     pub sysctl: BTreeMap<String, Scalar>,
-    /// Services on every node, in addition to the image's.
+    /// Services to run on every node, in addition to the image's services.
     #[serde(default)]
     pub services: Vec<Service>,
-    /// Ports of nodes published on this host: `127.0.0.1:8443:node1:8443`; `any` in place of a node's name is whichever
-    /// answers.
+    /// Node ports to forward from this host, such as `127.0.0.1:8443:node1:8443`. Use `any` as the node name to forward
+    /// to any reachable node.
     #[serde(default)]
     pub publish: Vec<Publish>,
 }
 
-/// A number of nodes, numbers by role, or a list of them.
+/// A node count, a count per role, or a list of nodes.
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Nodes {
-    /// A number of nodes, named node1 … nodeN.
+    /// The number of nodes. They are named node1 to nodeN.
     Count(u32),
-    /// Numbers of nodes by role.
+    /// The number of nodes in each role.
     Roles(RoleCounts),
-    /// Named nodes with overrides.
+    /// A list of named nodes, each with its own settings.
     List(Vec<NodeEntry>),
 }
 
-/// The forms of [`Nodes`], for errors.
-const NODES: &str = "a number of nodes, numbers by role, or a list of them";
+/// Describes the accepted forms of [`Nodes`] in error messages.
+const NODES: &str = "a node count, a count per role, or a list of nodes";
 
 impl<'de> Deserialize<'de> for Nodes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -244,146 +245,156 @@ impl<'de> Deserialize<'de> for Nodes {
     }
 }
 
-/// One node of a list.
+/// A node with its own settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeEntry {
-    /// Its name.
+    /// The node's name.
     pub name: NodeName,
-    /// Its role; `node` if absent.
+    /// The node's role. Defaults to `node`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<NodeName>,
-    /// Overrides of the cluster's `machine`, key by key.
+    /// Overrides individual keys of the cluster's `machine` section.
     #[serde(default)]
     pub machine: MachineDefaults,
-    /// Overlays, in addition to the cluster's.
+    /// Overlays for this node, in addition to the cluster's overlays.
     #[serde(default)]
     pub overlays: Vec<OverlaySource>,
-    /// Fixed addresses on the first network, instead of the computed ones.
+    /// Static IP addresses on the first network. They replace the automatically assigned ones.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
-    /// Hardware address on the first network, instead of the computed one: that of a bare machine, for `stead serve`.
+    /// The MAC address on the first network. Set this to identify a bare-metal machine for `stead serve`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<MacAddress>,
-    /// Its routes. They replace routes of its role, and computed ones, to the same destination.
+    /// Static routes for this node. They override role routes and computed routes to the same destination.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteRule>,
 }
 
-/// Resources of a machine. Every key may be left out.
+/// A machine's backend and resources. All keys are optional.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(deny_unknown_fields)]
 pub struct MachineDefaults {
-    /// `auto` or a backend.
+    /// The backend that runs the machine, or `auto`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<BackendChoice>,
-    /// Number of CPUs; for namespaces a limit on CPU time. If absent, 2 for qemu and unlimited for namespaces.
+    /// The number of CPUs. Defaults to 2 for QEMU. With the namespace backend, this is a CPU time limit and defaults to
+    /// unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpus: Option<u32>,
-    /// Memory, as an amount or a share of the host's. If absent, 2GiB for qemu and unlimited for namespaces.
+    /// The memory size, or a percentage of the host's memory. Defaults to 2GiB for QEMU and to unlimited for the
+    /// namespace backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<Memory>,
-    /// Disks: sparse files, created blank at the first `up` and kept until `down`.
+    /// Disks to attach. Each is a sparse file that is created blank by the first `stead up` and deleted by `stead
+    /// down`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disks: Option<Vec<Disk>>,
-    /// Whether changes to the root are kept on the disk of role `data` instead of in memory.
+    /// Whether to store changes to the root filesystem on the `data` disk instead of in memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub persistent_root: Option<bool>,
-    /// Whether machines go on from a saved start of the same image, which is made when it is first needed, instead of starting
-    /// their kernel.
+    /// Whether to restore machines from a boot snapshot instead of booting the kernel. The snapshot is created on first
+    /// use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fork: Option<bool>,
-    /// Arguments of the kernel, besides the usual ones. For machines with a kernel of their own.
+    /// Additional kernel command-line arguments. Valid only for backends that boot their own kernel.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel_arguments: Option<Vec<String>>,
-    /// With `backend: incus`, the cluster that the machines run on: a name that `stead fleet trust` gave it. The same for all nodes.
+    /// The remote cluster to run on, as named with `stead fleet trust`. Requires `backend: incus`, and must be the same
+    /// for all nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remote: Option<RemoteName>,
-    /// With `backend: incus`, whether root in a machine is root on its host. Kubernetes needs that.
+    /// Whether to use privileged containers, in which root is also root on the host. Requires `backend: incus`.
+    /// Kubernetes needs this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub privileged: Option<bool>,
 }
 
-/// Purpose of a disk.
+/// What a disk is used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskRole {
-    /// The engine's state directory (and the root's changes with `persistent_root`): ext4, kept over reboots.
+    /// An ext4 filesystem for the engine's state, which then survives reboots. With `persistent_root`, it also stores
+    /// changes to the root filesystem.
     Data,
-    /// The engine's storage pool (btrfs).
+    /// The engine's btrfs storage pool.
     Storage,
-    /// For the user: attached with its name as serial, and otherwise unused unless the image has a rule for it.
+    /// A disk for your own use. It is attached with its name as the serial number, and left unused unless the image has
+    /// a rule for it.
     #[default]
     Other,
 }
 
-/// How computed hardware addresses begin.
+/// The first two bytes of generated MAC addresses.
 const COMPUTED_MACS: [u8; 2] = [0x02, 0xad];
 
-/// The serial by which images know the disk for the engine's state.
+/// The serial number that identifies the data disk to a node.
 pub const DATA_SERIAL: &str = "data";
 
-/// A disk of a machine.
+/// A disk attached to a machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Disk {
-    /// Name and, except for role `data`, serial: letters, digits and '-', at most 20 characters (virtio's limit).
+    /// The disk's name: up to 20 letters, digits and '-'. It is also the serial number, unless the role is `data`.
     pub name: String,
-    /// Its size.
+    /// The disk size, such as `10GiB`.
     pub size: Bytes,
-    /// Its purpose.
+    /// What the disk is used for.
     #[serde(default)]
     pub role: DiskRole,
 }
 
 impl Disk {
-    /// The serial of its drive, by which the node finds it.
+    /// Returns the serial number that the node uses to find the disk.
     pub fn serial(&self) -> &str {
         if self.role == DiskRole::Data { DATA_SERIAL } else { &self.name }
     }
-    /// Whether the engine's state is kept on it.
+    /// Returns whether the disk stores the engine's state.
     pub fn keeps_state(&self) -> bool {
         self.serial() == DATA_SERIAL
     }
 }
 
-/// A network: a bridge in the cluster's network namespace, or, with `over`, one that other networks carry.
+/// A network. It is a bridge in the cluster's network namespace, or a VLAN or bond if `over` is set.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Network {
-    /// Name, at most 10 characters.
+    /// The network's name, at most 10 characters long.
     pub name: String,
-    /// IPv4 prefix, /8 to /28; the host has its first address. Absent for none (the default network has 10.88.0.0/24).
+    /// The IPv4 prefix, from /8 to /28. The host uses the first address. Omit it to disable IPv4. The default network
+    /// uses 10.88.0.0/24.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub ipv4: Option<Ipv4Net>,
-    /// IPv6 prefix: /64, or without DHCP also a longer one. Absent for none (the default network has fd88::/64).
+    /// The IPv6 prefix. It must be a /64, or may be longer if DHCP is off. Omit it to disable IPv6. The default network
+    /// uses fd88::/64.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub ipv6: Option<Ipv6Net>,
-    /// MTU in bytes, at least 1280; 1500 if absent.
+    /// The MTU in bytes, at least 1280. Defaults to 1500.
     #[serde(default)]
     pub mtu: Option<u16>,
-    /// Whether this host does NAT for outgoing connections; false if absent.
+    /// Whether the host provides NAT for outgoing connections. Defaults to false.
     #[serde(default)]
     pub nat: bool,
-    /// Whether dnsmasq serves DHCP and router advertisements, besides DNS; true if absent.
+    /// Whether dnsmasq serves DHCP and router advertisements in addition to DNS. Defaults to true.
     #[serde(default = "yes")]
     pub dhcp: bool,
-    /// Nodes and roles on it; all if absent.
+    /// The nodes and roles attached to this network. Defaults to all nodes.
     #[serde(default)]
     pub nodes: Option<Vec<NodeName>>,
-    /// Number of this host on it; 1 if absent. With 0 this host has no address on it, and serves neither DNS nor DHCP there.
+    /// The host's address number within the prefix. Defaults to 1. With 0, the host has no address and serves neither
+    /// DNS nor DHCP on this network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<u32>,
-    /// The network that carries it, with `vlan`; or the networks that a bond consists of. It has no bridge then.
+    /// For a VLAN, the parent network. For a bond, the networks to aggregate. No bridge is created if this is set.
     #[serde(default, deserialize_with = "lab::one_or_more", skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "lab::one_or_more_schema")]
     pub over: Vec<String>,
-    /// VLAN identifier on the network that carries it, 1 to 4094.
+    /// The VLAN ID on the parent network, from 1 to 4094.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vlan: Option<u16>,
-    /// How the bond uses its links; `active-backup` if absent.
+    /// The bonding mode. Defaults to `active-backup`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bond: Option<BondMode>,
 }
@@ -392,43 +403,44 @@ fn yes() -> bool {
     true
 }
 
-/// The engine of a cluster: its kind, or its kind with options.
+/// The cluster's engine: a name, or a mapping with `kind` and options.
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Engine {
-    /// The kind only.
+    /// The engine's name, with default options.
     Kind(EngineKind),
-    /// The kind with options.
+    /// The engine with options.
     Full(EngineOptions),
 }
 
 impl<'de> Deserialize<'de> for Engine {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         UntaggedEnumVisitor::new()
-            .expecting("an engine's kind, or its kind with options")
+            .expecting("an engine name, or a mapping with `kind` and options")
             .string(|kind| text::variant(kind).map(Self::Kind))
             .map(|options| options.deserialize().map(Self::Full))
             .deserialize(deserializer)
     }
 }
 
-/// Options of an engine.
+/// An engine and its options.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EngineOptions {
-    /// Its kind.
+    /// The engine to run.
     pub kind: EngineKind,
-    /// Preseed in the engine's format (config, networks, storage_pools, profiles), deep-merged over the generated one.
-    /// Its scalars are those of [`preseed::Written`].
+    /// An Incus or LXD preseed (`config`, `networks`, `storage_pools`, `profiles`) to deep-merge into the generated
+    /// one. Numbers and booleans are passed as strings.
     #[serde(default, deserialize_with = "preseed::shaped")]
     pub preseed: serde_json::Value,
-    /// What a node does when memory runs out; nothing if absent. `{}` for the defaults. For Incus and LXD.
+    /// How nodes respond to memory pressure. Disabled by default; use `{}` to enable it with default settings. Incus
+    /// and LXD only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pressure: Option<Pressure>,
 }
 
 impl Engine {
-    /// What a node does when memory runs out.
+    /// Returns the memory pressure policy, if one is configured.
     pub fn pressure(&self) -> Option<Pressure> {
         match self {
             Self::Kind(_) => None,
@@ -437,27 +449,27 @@ impl Engine {
     }
 }
 
-/// A published port: `HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT`; an IPv6 host address is in brackets.
+/// A forwarded port, written as `HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT`. An IPv6 host address goes in brackets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Publish {
-    /// Address and port on this host; port 0 stands for any free port.
+    /// The address to listen on. Port 0 selects any free port.
     pub listen: SocketAddr,
-    /// The node, or [`Publish::ANY`].
+    /// The target node, or [`Publish::ANY`].
     pub node: NodeName,
-    /// Port on the node.
+    /// The target port on the node.
     pub port: u16,
 }
 
 impl Publish {
-    /// In place of a node's name: whichever node answers. If a node has this name, it means that node.
+    /// The placeholder for any reachable node. A node that is actually named `any` takes precedence.
     pub const ANY: &str = "any";
 
-    /// Whether the node is written as [`Publish::ANY`].
+    /// Returns whether the target is [`Publish::ANY`].
     pub fn is_any(&self) -> bool {
         self.node.as_str() == Self::ANY
     }
 
-    /// The nodes of a cluster that the port leads to.
+    /// Returns the nodes that this port can be forwarded to.
     pub fn targets<'a>(&self, nodes: &'a [ResolvedNode]) -> Vec<&'a ResolvedNode> {
         match nodes.iter().find(|node| node.name == self.node) {
             Some(named) => vec![named],
@@ -472,19 +484,19 @@ impl std::str::FromStr for Publish {
     fn from_str(s: &str) -> Result<Self, String> {
         let bad = |why: &str| {
             format!(
-                "publish {:?} {why}; write HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT",
+                "invalid port forward {:?}: {why}; expected HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT",
                 s.chars().take(120).collect::<String>()
             )
         };
         let mut parts = s.rsplitn(3, ':');
         let (port, node, listen) = match (parts.next(), parts.next(), parts.next()) {
             (Some(p), Some(n), Some(l)) => (p, n, l),
-            _ => return Err(bad("has too few parts")),
+            _ => return Err(bad("too few parts")),
         };
         Ok(Self {
-            listen: listen.parse().map_err(|_| bad("has no host address and port"))?,
+            listen: listen.parse().map_err(|_| bad("invalid host address or port"))?,
             node: node.parse().map_err(|e| bad(&format!("{e}")))?,
-            port: port.parse().ok().filter(|p| *p != 0).ok_or_else(|| bad("has no node port"))?,
+            port: port.parse().ok().filter(|p| *p != 0).ok_or_else(|| bad("invalid node port"))?,
         })
     }
 }
@@ -509,15 +521,13 @@ impl JsonSchema for Publish {
     }
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
         schemars::json_schema!({ "type": "string",
-            "description": "HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT; the node `any` is whichever answers" })
+            "description": "A port forward, as HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT. Use `any` as the node to forward to \
+             any reachable node." })
     }
 }
 
 impl ClusterSpec {
-    /// Parses a cluster file and checks the rules that types cannot express.
-    ///
-    /// # Errors
-    /// [`SpecError`] with file, line and key.
+    /// Parses and validates a cluster file. Errors include the file name, line and key.
     pub fn from_yaml(file: &str, yaml: &str) -> Result<Self, SpecError> {
         let mut spec: Self = text::from_yaml(file, yaml)?;
         if let Some(Engine::Full(options)) = &mut spec.engine
@@ -528,7 +538,7 @@ impl ClusterSpec {
         limits::lists(&spec).map_err(|(key, why)| SpecError::about(file, yaml, &key, why))?;
         let links = spec.links.len();
         lab::settle(&mut spec).and_then(|()| spec.check()).map_err(|(key, why)| {
-            // Links have become the last networks.
+            // Links were appended to `networks`, so map errors in those networks back to `links`.
             let first = spec.networks.len().saturating_sub(links);
             let of_link = (0..links).find_map(|at| {
                 Some(format!("links[{at}]{}", key.strip_prefix(&format!("networks[{}]", first + at))?))
@@ -538,7 +548,7 @@ impl ClusterSpec {
         Ok(spec)
     }
 
-    /// Checks the rules that types cannot express; the error is (key, message).
+    /// Validates the rules that the types cannot express. The error is a key path and a message.
     pub fn check(&self) -> Result<(), (String, String)> {
         let fail = |key: &str, why: String| Err((key.to_owned(), why));
         match &self.nodes {
@@ -548,11 +558,11 @@ impl ClusterSpec {
             Nodes::Roles(RoleCounts(counts)) => {
                 let sum: u64 = counts.iter().map(|(_, count)| u64::from(*count)).sum();
                 if sum == 0 || sum > u64::from(MAX_NODES) {
-                    return fail("nodes", format!("{sum} are not between 1 and {MAX_NODES}"));
+                    return fail("nodes", format!("the total of {sum} nodes is not between 1 and {MAX_NODES}"));
                 }
             }
             Nodes::List(l) if l.is_empty() || l.len() > MAX_NODES as usize => {
-                return fail("nodes", format!("{} entries are not between 1 and {MAX_NODES}", l.len()));
+                return fail("nodes", format!("the list has {} nodes, but must have between 1 and {MAX_NODES}", l.len()));
             }
             _ => {}
         }
@@ -574,49 +584,49 @@ impl ClusterSpec {
             if !ok {
                 return fail(
                     "networks",
-                    format!("name {:?} must be 1 to 10 characters of a-z, 0-9 and '-'", n.name),
+                    format!("network name {:?} must be 1 to 10 characters of a-z, 0-9 and '-'", n.name),
                 );
             }
             if !nets.insert(&n.name) {
-                return fail("networks", format!("{} is listed twice", n.name));
+                return fail("networks", format!("network {} is listed twice", n.name));
             }
-            // Without this host on it, two addresses are enough.
+            // A /30 is enough if the host has no address on the network.
             let longest = if n.host == Some(0) { 30 } else { 28 };
             if n.ipv4.is_some_and(|p| p.prefix_len() > longest || p.prefix_len() < 8) {
-                return fail(&of("ipv4"), format!("{}: prefix length must be 8 to {longest}", n.name));
+                return fail(&of("ipv4"), format!("the prefix length of network {} must be 8 to {longest}", n.name));
             }
             let longest = if n.dhcp { 64 } else { 126 };
             if n.ipv6.is_some_and(|p| !(64..=longest).contains(&p.prefix_len())) {
                 let lengths = if n.dhcp { "64 (up to 126 with `dhcp: false`)" } else { "64 to 126" };
-                return fail(&of("ipv6"), format!("{}: prefix length must be {lengths}", n.name));
+                return fail(&of("ipv6"), format!("the prefix length of network {} must be {lengths}", n.name));
             }
             if n.mtu.is_some_and(|m| m < 1280) {
-                return fail(&of("mtu"), format!("{}: must be at least 1280", n.name));
+                return fail(&of("mtu"), format!("the MTU of network {} must be at least 1280", n.name));
             }
             let is_known = |x: &NodeName| known.contains(x) || self.has_role(x);
             if let Some(unknown) = n.nodes.iter().flatten().find(|x| !is_known(x)) {
                 return fail(
                     &of("nodes"),
-                    format!("{}: {unknown} is neither a node nor a role of this cluster", n.name),
+                    format!("network {} lists {unknown}, which is not a node or role of this cluster", n.name),
                 );
             }
-            // Where only some are, `check` looks whether each has an address.
+            // Networks that list their nodes are checked per node in `check`.
             if let Some(v4) = n.ipv4.filter(|_| n.nodes.is_none())
                 && u64::from(names.len() as u32) + 10 > (1u64 << (32 - v4.prefix_len()))
             {
-                return fail(&of("ipv4"), format!("{}: {v4} has no room for {} nodes", n.name, names.len()));
+                return fail(&of("ipv4"), format!("network {} ({v4}) is too small for {} nodes", n.name, names.len()));
             }
         }
         if self.networks.first().is_some_and(|n| n.ipv4.is_none() && n.ipv6.is_none()) {
             return fail(
                 "networks",
-                "the first network needs ipv4 or ipv6: agents are reached on it".to_owned(),
+                "the first network must have `ipv4` or `ipv6`, because Stead connects to the nodes over it".to_owned(),
             );
         }
         if self.networks.first().is_some_and(|n| n.nodes.is_some()) {
             return fail(
                 "networks",
-                "the first network cannot have \"nodes\": every node is on it".to_owned(),
+                "the first network cannot have `nodes`, because every node is attached to it".to_owned(),
             );
         }
         if let Some(p) = self.publish.iter().find(|p| !p.is_any() && !names.contains(&p.node)) {
@@ -631,16 +641,16 @@ impl ClusterSpec {
                 {
                     return fail(
                         "disks",
-                        format!("name {:?} must be 1 to 20 letters, digits and '-'", d.name),
+                        format!("disk name {:?} must be 1 to 20 letters, digits and '-'", d.name),
                     );
                 }
                 if d.name.starts_with("layer") || d.name == "spec" || !disks.insert(&d.name) {
-                    return fail("disks", format!("name {:?} is reserved or used twice", d.name));
+                    return fail("disks", format!("disk name {:?} is reserved or used twice", d.name));
                 }
                 if d.size < Bytes::mib(128) || d.size > Bytes(1 << 46) {
                     return fail(
                         "disks",
-                        format!("{}: size {} is not between 128MiB and 64TiB", d.name, d.size),
+                        format!("disk {}: size {} is not between 128MiB and 64TiB", d.name, d.size),
                     );
                 }
             }
@@ -648,7 +658,7 @@ impl ClusterSpec {
                 if node.disks.iter().filter(|d| d.role == role).count() > 1 {
                     return fail(
                         "disks",
-                        format!("{}: more than one disk of role {role:?}", node.name).to_lowercase(),
+                        format!("{} has more than one disk with role {role:?}", node.name).to_lowercase(),
                     );
                 }
             }
@@ -658,17 +668,17 @@ impl ClusterSpec {
             if let Some(d) = node.disks.iter().filter(|d| d.name == DATA_SERIAL).find(is_taken) {
                 return fail(
                     "disks",
-                    format!("{}: only a disk of role data can have this name here", d.name),
+                    format!("disk name {} is reserved for the disk with `role: data`", d.name),
                 );
             }
             if node.persistent_root && !node.disks.iter().any(|d| d.role == DiskRole::Data) {
-                return fail("persistent_root", format!("{} has no disk of role data", node.name));
+                return fail("persistent_root", format!("{} needs a disk with `role: data` to store its root filesystem", node.name));
             }
         }
         check::check(self)
     }
 
-    /// The engine's kind, if the file gives one.
+    /// Returns the engine, if the file specifies one.
     pub fn engine_kind(&self) -> Option<EngineKind> {
         self.engine.as_ref().map(|e| match e {
             Engine::Kind(k) => *k,
@@ -676,7 +686,7 @@ impl ClusterSpec {
         })
     }
 
-    /// The user's preseed; null if there is none.
+    /// Returns the user's preseed, or null if there is none.
     pub fn preseed(&self) -> serde_json::Value {
         match &self.engine {
             Some(Engine::Full(o)) => o.preseed.clone(),
@@ -684,15 +694,15 @@ impl ClusterSpec {
         }
     }
 
-    /// What a node does when memory runs out.
+    /// Returns the memory pressure policy, if one is configured.
     pub fn pressure(&self) -> Option<Pressure> {
         self.engine.as_ref()?.pressure()
     }
 
-    /// Takes all IPv6 addresses away, for a host whose kernel has no IPv6. Returns whether there were any.
+    /// Removes all IPv6 prefixes and addresses, for a host without IPv6. Returns whether there were any.
     ///
     /// # Errors
-    /// The name of a network that has no others.
+    /// Returns the name of a network that has only IPv6.
     pub fn without_ipv6(&mut self) -> Result<bool, String> {
         let mut had = false;
         for network in self.networks.iter_mut().filter(|n| n.ipv6.is_some()) {
@@ -708,7 +718,8 @@ impl ClusterSpec {
         Ok(had)
     }
 
-    /// The files that it names, relative to its own, each with the path of its key.
+    /// Returns the key path and file path of every file that the cluster file references. File paths are relative to
+    /// the cluster file.
     pub fn files(&self) -> Vec<(String, String)> {
         let mut files = Vec::new();
         let mut overlays = |key: &str, all: &[OverlaySource]| {
@@ -786,9 +797,9 @@ mod tests {
         assert_eq!(spec.resolve()[1].nics[0].addresses[0].to_string(), "10.88.0.3/24");
         let twice = "name: demo\nimage: x\nnodes:\n- {name: a, mac: '52:54:00:00:00:0a'}\n- {name: b, mac: '52:54:00:00:00:0a'}\n";
         let error = ClusterSpec::from_yaml("c.yaml", twice).unwrap_err().to_string();
-        assert!(error.contains("is also that of a"), "{error}");
+        assert!(error.contains("is already used by a"), "{error}");
         let group = read(["01:54:00:00:00:0a", "52:54:00:00:00:0b"]).unwrap_err().to_string();
-        assert!(group.contains("of a group"), "{group}");
+        assert!(group.contains("multicast"), "{group}");
         let computed = read(["02:ad:00:00:00:0a", "52:54:00:00:00:0b"]).unwrap_err().to_string();
         assert!(computed.contains("virtual machines"), "{computed}");
     }
@@ -800,51 +811,51 @@ mod tests {
         };
         assert_eq!(err("nodes: 0"), "c.yaml:3: nodes: 0 is not between 1 and 1000");
         assert!(err("nodes: [{name: a}, {name: a}]").contains("a is listed twice"));
-        // Errors below a key with two forms look like other errors.
+        // Errors inside an untagged enum have the same format as other errors.
         insta::assert_snapshot!(err("nodes:\n  - name: a\n    disk: []"), @r#"c.yaml:5:5: unknown key "disk", expected one of name, role, machine, overlays, addresses, mac, routes"#);
         insta::assert_snapshot!(err("nodes:\n  - {name: a, machine: {memmory: 1GiB}}"), @r#"c.yaml:4:25: unknown key "memmory", expected one of backend, cpus, memory, disks, persistent_root, fork, kernel_arguments, remote, privileged; did you mean "memory"?"#);
-        insta::assert_snapshot!(err("nodes: many"), @r#"c.yaml:3:1: invalid type: string "many", expected a number of nodes, numbers by role, or a list of them"#);
-        insta::assert_snapshot!(err("nodes: -1"), @"c.yaml:3:1: invalid type: integer `-1`, expected a number of nodes, numbers by role, or a list of them");
+        insta::assert_snapshot!(err("nodes: many"), @r#"c.yaml:3:1: invalid type: string "many", expected a node count, a count per role, or a list of nodes"#);
+        insta::assert_snapshot!(err("nodes: -1"), @"c.yaml:3:1: invalid type: integer `-1`, expected a node count, a count per role, or a list of nodes");
         insta::assert_snapshot!(err("engine: docker"), @r#"c.yaml:3:1: unknown variant "docker", expected one of none, incus, lxd, kubernetes"#);
         insta::assert_snapshot!(err("nodes: 1\nmachine: {backend: quemu}"), @r#"c.yaml:4:20: unknown variant "quemu", expected one of "namespace", "qemu", "firecracker", "incus", or "auto"; did you mean "qemu"?"#);
         insta::assert_snapshot!(err("engine: {kind: incus, pressed: {}}"), @r#"c.yaml:3:23: unknown key "pressed", expected one of kind, preseed, pressure; did you mean "preseed"?"#);
         insta::assert_snapshot!(err("overlays: [{paht: x}]"), @r#"c.yaml:3:13: unknown key "paht", expected one of path, environment, inputs, search, programs, keep_owners; did you mean "path"?"#);
         assert!(err("nodes: 1\npublish: ['127.0.0.1:1:b:2']").contains("b is not a node"));
         assert!(
-            err("nodes: 40\nnetworks: [{name: lan, ipv4: 10.0.0.0/28}]").contains("no room for 40 nodes")
+            err("nodes: 40\nnetworks: [{name: lan, ipv4: 10.0.0.0/28}]").contains("too small for 40 nodes")
         );
         let link =
             err("nodes: 2\naddresses: ['10.1.{net}.{index}/24']\nlinks: [{between: [node1, node2], mtu: 1}]");
         assert!(link.starts_with("c.yaml:5: links[0].mtu: "), "{link}");
         for (rest, why) in [
-            ("machine: {backend: incus}", "needs `remote`"),
-            ("machine: {remote: home}", "all nodes have `backend: incus`"),
-            ("machine: {privileged: true}", "is for `backend: incus`"),
-            ("machine: {backend: incus, remote: a}\nroles: {node: {machine: {remote: b}}}", "on one remote"),
+            ("machine: {backend: incus}", "requires `remote`"),
+            ("machine: {remote: home}", "every node must use `backend: incus`"),
+            ("machine: {privileged: true}", "requires `backend: incus`"),
+            ("machine: {backend: incus, remote: a}\nroles: {node: {machine: {remote: b}}}", "the same remote"),
             (
                 "machine: {backend: incus, remote: a}\nroles: {node: {machine: {backend: qemu}}}",
-                "all nodes have",
+                "every node must use",
             ),
             (
                 "machine: {backend: incus, remote: a, disks: [{name: p, size: 1GiB, role: storage}]}",
                 "storage pool",
             ),
-            ("machine: {backend: incus, remote: a}\nfaults: [{link: 'node1:lan', down: true}]", "to impair"),
+            ("machine: {backend: incus, remote: a}\nfaults: [{link: 'node1:lan', down: true}]", "faults cannot be injected"),
         ] {
             let said = err(&format!("nodes: {{node: 1}}\n{rest}"));
             assert!(said.contains(why), "{said}");
         }
-        assert!(err("nodes: 1\nmachine: {persistent_root: true}").contains("no disk of role data"));
+        assert!(err("nodes: 1\nmachine: {persistent_root: true}").contains("needs a disk with `role: data`"));
         for disks in [
             "{name: data, size: 1GiB, role: storage}",
             "{name: data, size: 1GiB}, {name: state, size: 1GiB, role: data}",
         ] {
             let said = err(&format!("nodes: 1\nmachine: {{disks: [{disks}]}}"));
-            assert!(said.contains("data: only a disk of role data can have this name"), "{said}");
+            assert!(said.contains("disk name data is reserved for the disk with `role: data`"), "{said}");
         }
         assert_eq!(
             err("nodes: 1\nnetworks:\n- {name: a, ipv4: 10.0.0.0/24}\n- name: b\n  mtu: 1\n"),
-            "c.yaml:7: networks[1].mtu: b: must be at least 1280"
+            "c.yaml:7: networks[1].mtu: the MTU of network b must be at least 1280"
         );
         assert!(err("nodes: 4294967296").starts_with("c.yaml:3"));
         assert!(err("nodes: 1\nmachine: {memry: 1GiB}").contains("did you mean \"memory\"?"));

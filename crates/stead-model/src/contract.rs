@@ -1,34 +1,33 @@
-//! What a host's kernel was given for instances, as files on that host: in the formats of sysctl.d(5) and
-//! modules-load.d(5).
+//! The sysctl.d(5) and modules-load.d(5) files that record the kernel settings applied to a host for its instances.
 //!
-//! `stead fleet sysctl apply` writes them. Other hosts' own services read them at a boot; a node of Stead's has them
-//! beside its engine's state, which it keeps, and reads them itself. Does not own what a kernel should have.
+//! `stead fleet sysctl apply` writes these files. On other distributions, the usual system services read them at boot.
+//! A Stead node stores them with its engine's persistent state and applies them itself. Deciding which settings are
+//! needed is left to the caller.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write,
 };
 
-/// Name of the file of parameters in the engine's directory of a node.
+/// The name of the sysctl file in a node's engine directory.
 pub const PARAMETERS: &str = "stead-sysctl.conf";
-/// Name of the file of modules there.
+/// The name of the kernel modules file in a node's engine directory.
 pub const MODULES: &str = "stead-modules.conf";
 
-/// The first line of both. A file without it is somebody else's.
+/// The first line of both files. Stead does not manage a file that lacks it.
 const MARK: &str = "# Written by `stead fleet sysctl apply`, which overwrites changes made here.";
-/// Begins the line before a parameter's.
+/// The prefix of the comment that records a parameter's previous value.
 const BEFORE: &str = "# before: ";
 
-/// A parameter that was set.
+/// A kernel parameter that Stead has set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Given {
-    /// The value that it was given.
     pub value: String,
-    /// The value that it had.
+    /// The value before Stead changed it.
     pub before: String,
 }
 
-/// The text of a file of parameters; empty if there are none.
+/// Formats a sysctl file. Returns an empty string if there are no parameters.
 pub fn parameters_text(given: &BTreeMap<String, Given>) -> String {
     let mut text = String::new();
     for (key, Given { value, before }) in given {
@@ -37,7 +36,7 @@ pub fn parameters_text(given: &BTreeMap<String, Given>) -> String {
     marked(text)
 }
 
-/// The text of a file of modules; empty if there are none.
+/// Formats a kernel modules file. Returns an empty string if there are no modules.
 pub fn modules_text(names: &BTreeSet<String>) -> String {
     marked(names.iter().map(|name| format!("{name}\n")).collect())
 }
@@ -46,12 +45,12 @@ fn marked(text: String) -> String {
     if text.is_empty() { text } else { format!("{MARK}\n{text}") }
 }
 
-/// Whether such a file was written by Stead.
+/// Returns whether Stead wrote this file.
 pub fn is_ours(text: &str) -> bool {
     text.lines().next() == Some(MARK)
 }
 
-/// The parameters in a file, by name.
+/// Parses a sysctl file into its parameters, keyed by name.
 pub fn parameters(text: &str) -> BTreeMap<String, Given> {
     let mut before = "";
     let mut given = BTreeMap::new();
@@ -69,7 +68,7 @@ pub fn parameters(text: &str) -> BTreeMap<String, Given> {
     given
 }
 
-/// The modules in a file.
+/// Parses a kernel modules file.
 pub fn modules(text: &str) -> BTreeSet<String> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with(['#', ';']));
     lines.map(str::to_owned).collect()
@@ -91,10 +90,10 @@ mod tests {
         assert_eq!(parameters(&text), all);
         let names = BTreeSet::from(["br_netfilter".to_owned(), "zfs".to_owned()]);
         assert_eq!(modules(&modules_text(&names)), names);
-        // Nothing to keep is no file.
+        // Empty settings produce empty text, so no file is written.
         assert_eq!((parameters_text(&BTreeMap::new()), modules_text(&BTreeSet::new())), Default::default());
         assert!(!is_ours("vm.max_map_count = 1\n") && !is_ours(""));
-        // An administrator's line has no value from before.
+        // A line added by an administrator has no previous value.
         assert_eq!(parameters("vm.swappiness=10\n; x = 1\n")["vm.swappiness"], given("10", ""));
     }
 }

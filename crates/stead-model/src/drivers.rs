@@ -1,29 +1,29 @@
-//! Drivers in the initrd of a bare machine, and which of them its devices ask for.
+//! The index of hardware drivers in a bare-metal initrd.
 //!
-//! Shared by the builder, who writes the list, and the node, which loads what is there. Virtual machines do without: their drivers
-//! are known.
+//! The image builder writes the index, and the node uses it to load the kernel modules for its devices. Virtual
+//! machines do not need it, because their devices are known in advance.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-/// Modules by what the kernel calls their devices.
+/// Maps device modaliases to kernel modules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Drivers {
-    /// Pattern of a device's `modalias`, and the module for it.
+    /// Pairs of a `modalias` pattern and a module name.
     aliases: Vec<(String, String)>,
-    /// Files of a module in load order: the modules that it needs, then its own.
+    /// The files of each module in load order: its dependencies first, then the module itself.
     modules: BTreeMap<String, Vec<String>>,
 }
 
 impl Drivers {
-    /// Name of the list in the initrd.
+    /// The file name of the index in the initrd.
     pub const FILE: &str = "modules.hardware.stead";
 
-    /// Adds a module with the files that are loaded for it, in order.
+    /// Adds a module and its files, in load order.
     pub fn add(&mut self, module: &str, files: Vec<String>) {
         self.modules.insert(module.to_owned(), files);
     }
 
-    /// Adds those lines of depmod's `modules.alias` that lead to a module of the list.
+    /// Adds the lines of depmod's `modules.alias` that refer to modules in the index.
     pub fn add_aliases(&mut self, modules_alias: &str) {
         for line in modules_alias.lines() {
             let mut words = line.split_whitespace();
@@ -35,7 +35,7 @@ impl Drivers {
         }
     }
 
-    /// The list as a text.
+    /// Serializes the index.
     pub fn to_text(&self) -> String {
         let mut text = String::new();
         for (module, files) in &self.modules {
@@ -47,7 +47,7 @@ impl Drivers {
         text
     }
 
-    /// Reads such a text; other lines are passed over.
+    /// Parses an index, ignoring unrecognized lines.
     pub fn parse(text: &str) -> Self {
         let mut drivers = Self::default();
         for line in text.lines() {
@@ -60,17 +60,17 @@ impl Drivers {
         drivers
     }
 
-    /// Every file of the list, some of them several times.
+    /// Returns all module files. Shared dependencies appear more than once.
     pub fn files(&self) -> impl Iterator<Item = &String> {
         self.modules.values().flatten()
     }
 
-    /// The files of one module, in load order; none if it is not in the list, or built in.
+    /// Returns a module's files in load order. The result is empty if the module is built in or not in the index.
     pub fn files_of(&self, module: &str) -> &[String] {
         self.modules.get(module).map_or(&[][..], Vec::as_slice)
     }
 
-    /// The files to load for devices with these `modalias` texts, in order and each once.
+    /// Returns the files to load for devices with the given modaliases, in order and without duplicates.
     pub fn files_for<'a>(&'a self, devices: &[String]) -> Vec<&'a str> {
         let mut files: Vec<&str> = Vec::new();
         for (pattern, module) in &self.aliases {
@@ -86,10 +86,10 @@ impl Drivers {
     }
 }
 
-/// Whether a text has the form of a pattern with `*`, `?` and `[0-9a]` (fnmatch(3), as modprobe uses it).
+/// Matches text against an fnmatch(3) pattern with `*`, `?` and `[0-9a]`, as modprobe does.
 fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut p, mut t) = (0, 0);
-    // The last `*`, and from where the text behind it was tried.
+    // The position of the last `*`, and the text position to backtrack to.
     let mut star = None;
     while t < text.len() {
         if pattern.get(p) == Some(&b'*') {
@@ -108,7 +108,7 @@ fn matches(pattern: &[u8], text: &[u8]) -> bool {
     pattern[p..].iter().all(|byte| *byte == b'*')
 }
 
-/// Where the pattern goes on after it has matched one byte at `p`.
+/// Matches one byte against the pattern element at `p`, and returns the position of the next element.
 fn one(pattern: &[u8], p: usize, byte: u8) -> Option<usize> {
     match *pattern.get(p)? {
         b'?' => Some(p + 1),
@@ -157,7 +157,7 @@ mod tests {
         let disk = "scsi:t-0x00".to_owned();
         let controller = "pci:v00008086d00002922sv00001AF4sd00001100bc01sc06i01".to_owned();
         assert_eq!(drivers.files_for(&[disk, controller]), ["/libata.ko", "/ahci.ko", "/sd_mod.ko"]);
-        // Its driver is not in the list.
+        // This device's driver is not in the index.
         assert!(drivers.files_for(&["pci:v00001AF4d00001001sv0sd0bc01sc00i00".to_owned()]).is_empty());
         assert_eq!(drivers.files_of("isofs"), [""; 0]);
     }

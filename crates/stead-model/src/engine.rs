@@ -1,8 +1,8 @@
-//! The table of engines: what is known of each kind without asking it.
+//! Static properties of each supported engine.
 //!
-//! Facts only, no effects, so that everyone who meets an engine (the node, the cluster, `stead fleet`, the OpenNebula
-//! driver) reads the same row. How its API is spoken is a crate's own affair: `stead_incus::Dialect` for Incus and LXD. A
-//! kind without a row does not compile.
+//! The node, the cluster code, `stead fleet` and the OpenNebula driver all read this table, so they agree on paths,
+//! ports and commands. Adding an engine without a table entry is a compile error. API details are left to the clients,
+//! such as `stead_incus::Dialect`.
 
 use crate::{
     cluster::EngineKind,
@@ -10,69 +10,68 @@ use crate::{
     node::ENGINE_PORT,
 };
 
-/// One row: the facts of one kind of engine.
+/// The static properties of an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EngineFacts {
-    /// Which.
     pub kind: EngineKind,
-    /// Its name as its makers write it.
+    /// The product name, for messages.
     pub title: &'static str,
-    /// Name of its daemon's executable.
+    /// The name of the daemon's executable.
     pub daemon: &'static str,
-    /// The packages that may have its daemon, by whose version the engine's is known before it runs.
+    /// The packages that can provide the daemon. Their version identifies the engine's version before it runs.
     pub packages: &'static [&'static str],
-    /// Where the daemon keeps its state in a node.
+    /// The daemon's state directory on a node.
     pub directory: &'static str,
-    /// Environment variable by which the daemon is told of another directory, if there is one.
+    /// The environment variable that overrides the daemon's state directory, if there is one.
     pub directory_variable: Option<&'static str>,
-    /// Where its unix socket may be on any host, most likely first. In a node it is the one in `directory`.
+    /// The possible paths of the Unix socket on any host, most likely first. On a node, the socket is in `directory`.
     pub sockets: &'static [&'static str],
-    /// Environment variable by which its stock client is told of its configuration: the only one that a node may set
-    /// for a client.
+    /// The environment variable that points the engine's client to its configuration. This is the only variable that a
+    /// node may set for a client.
     pub client_variable: &'static str,
-    /// The command by which its stock client prints a token for another client, whose name follows. None for Kubernetes.
+    /// The command that prints a trust token; append the client name. Empty for Kubernetes.
     pub client_token: &'static [&'static str],
-    /// The command that runs SQL on its cluster's database; the query follows. None for Kubernetes.
+    /// The command that runs SQL on the cluster database; append the query. Empty for Kubernetes.
     pub sql: &'static [&'static str],
-    /// Kernel modules that a VM loads before the daemon starts, so that it need not wait for them one by one. A kernel
-    /// that has them built in, or an image without, is no worse off.
+    /// Kernel modules that a VM preloads, so that the daemon does not have to load them one at a time. Modules that are
+    /// built in or missing are ignored.
     pub kernel_modules: &'static [&'static str],
-    /// Bridge of each of its nodes, on which instances are beside the node itself.
+    /// The bridge that connects instances to the same network as their node.
     pub bridge: Option<&'static str>,
-    /// Port of its API.
+    /// The API port.
     pub port: u16,
-    /// Whether some nodes, the control planes, run the cluster, and the others are only its workers. Otherwise all nodes
-    /// are alike.
+    /// Whether nodes are divided into control planes and workers. Otherwise, all nodes are equal.
     pub control_planes: bool,
-    /// Seconds for a clean stop of one of its nodes.
+    /// The timeout for a clean node shutdown, in seconds.
     pub stop_seconds: u32,
 }
 
-/// Directory below that of Incus or LXD. It exists while the node recovers a pool whose database it has lost.
+/// A subdirectory of the Incus or LXD state directory. It exists while the node recovers a pool after losing its
+/// database.
 pub const RECOVERY_DIRECTORY: &str = "stead-recovery";
-/// Appended to a node's name, it names the placeholder member that owns the node's records while the node rejoins.
+/// The suffix of the placeholder member that holds a node's database records while the node rejoins.
 pub const PARKED_SUFFIX: &str = ".recovering";
-/// The tables of the cluster's database whose rows describe data in a member's pools.
+/// The cluster database tables that describe data in a member's storage pools.
 pub const RECORD_TABLES: [&str; 3] = ["instances", "storage_volumes", "storage_buckets"];
 
-/// What containers, VMs as instances, and their firewall need.
+/// The kernel modules needed by containers, VMs and their firewall.
 const INSTANCE_MODULES: &[&str] =
     &["bridge", "veth", "tun", "nf_tables", "nft_chain_nat", "vhost_net", "vhost_vsock", "loop"];
 
-/// What containers, the bridge of a node's pods, and the Services' rules need.
+/// The kernel modules needed by containers, the pod bridge and kube-proxy.
 const CONTAINER_MODULES: &[&str] =
     &["overlay", "bridge", "br_netfilter", "veth", "nf_tables", "nft_chain_nat", "nft_masq", "nf_conntrack"];
 
-/// Pods get 30 s by default; the services of the node need the rest.
+/// Pods get 30 s by default, and the node's services get the remainder.
 const PODS_STOP_SECONDS: u32 = 60;
 
-/// Instances get 30 s by default; the daemon itself needs the rest.
+/// Instances get 30 s by default, and the daemon gets the remainder.
 const INSTANCE_STOP_SECONDS: u32 = 60;
 
-/// Seconds for a clean stop of a node without an engine: its services get 20 s each by default, in an order.
+/// The shutdown timeout for a node without an engine. Its services stop in sequence, with 20 s each by default.
 const PLAIN_STOP_SECONDS: u32 = 60;
 
-/// Seconds after which a node with any engine, or without one, has stopped cleanly.
+/// The longest shutdown timeout of any node, in seconds.
 pub const LONGEST_STOP_SECONDS: u32 = {
     let (mut longest, mut i) = (PLAIN_STOP_SECONDS, 0);
     while i < TABLE.len() {
@@ -84,7 +83,7 @@ pub const LONGEST_STOP_SECONDS: u32 = {
     longest
 };
 
-/// Every engine, in the order in which a host is searched for one.
+/// All engines, in the order in which they are detected on a host.
 const TABLE: [&EngineFacts; 3] = [&EngineFacts::INCUS, &EngineFacts::LXD, &EngineFacts::KUBERNETES];
 
 impl EngineFacts {
@@ -114,7 +113,7 @@ impl EngineFacts {
         packages: &["lxd"],
         directory: "/var/lib/lxd",
         directory_variable: Some("LXD_DIR"),
-        // As a snap it keeps it in the snap's own directory.
+        // The snap package keeps the socket in its own directory.
         sockets: &["/var/snap/lxd/common/lxd/unix.socket", "/var/lib/lxd/unix.socket"],
         client_variable: "LXD_CONF",
         client_token: &["lxc", "config", "trust", "add", "--quiet", "--name"],
@@ -134,7 +133,7 @@ impl EngineFacts {
         packages: &[MODULE],
         directory: "/var/lib/kubernetes",
         directory_variable: None,
-        // Its API is served on a port only.
+        // The Kubernetes API is served only over TCP.
         sockets: &[],
         client_variable: "KUBECONFIG",
         client_token: &[],
@@ -146,18 +145,18 @@ impl EngineFacts {
         stop_seconds: PODS_STOP_SECONDS,
     };
 
-    /// Every engine, in the order in which a host is searched for one.
+    /// Returns all engines, in the order in which they are detected on a host.
     pub fn all() -> impl Iterator<Item = &'static Self> {
         TABLE.into_iter()
     }
-    /// The daemon's unix socket in a node.
+    /// Returns the path of the daemon's Unix socket on a node.
     pub fn node_socket(&self) -> String {
         format!("{}/unix.socket", self.directory)
     }
 }
 
 impl EngineKind {
-    /// Its row; `None` for [`EngineKind::None`].
+    /// Returns the engine's static properties, or `None` for [`EngineKind::None`].
     pub fn facts(self) -> Option<&'static EngineFacts> {
         match self {
             Self::None => None,
@@ -166,11 +165,11 @@ impl EngineKind {
             Self::Kubernetes => Some(&EngineFacts::KUBERNETES),
         }
     }
-    /// Whether its clusters consist of control planes and workers.
+    /// Returns whether the engine's clusters consist of control planes and workers.
     pub fn has_control_planes(self) -> bool {
         self.facts().is_some_and(|f| f.control_planes)
     }
-    /// Seconds for a clean stop of a node with this engine, or without one.
+    /// Returns the timeout for a clean node shutdown, in seconds.
     pub fn stop_seconds(self) -> u32 {
         self.facts().map_or(PLAIN_STOP_SECONDS, |f| f.stop_seconds)
     }
@@ -180,7 +179,7 @@ impl EngineKind {
 mod tests {
     use super::*;
 
-    /// Every kind that a cluster file may name.
+    /// Returns every engine that a cluster file can name.
     fn kinds() -> Vec<EngineKind> {
         let schema = serde_json::to_value(schemars::schema_for!(EngineKind)).unwrap();
         let variants = schema["oneOf"].as_array().unwrap().iter().map(|v| v["const"].clone());

@@ -1,27 +1,27 @@
-//! Presentation of errors to the user of a command: the kind of failure, and a hint at the remedy.
+//! Classifies errors for the command line and attaches hints to them.
 //!
-//! Owns the kinds, their exit codes and the trait. Every error type that can reach a command line implements it beside
-//! its definition; an error that wraps another one delegates to it. Does not print errors: the command does.
+//! Every error type that can reach the command line implements [`Failure`] next to its definition. An error that wraps
+//! another delegates to it. Printing errors is left to the command.
 
 use serde::Serialize;
 use std::{error::Error, io};
 
-/// Kind of a failure. Serialises in kebab-case, as in `stead … --json`.
+/// The class of a failure, which determines the exit code. `--json` output shows it in kebab-case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FailureKind {
-    /// The request is wrong: a file that does not exist, a bad name, an unknown node. Repeating it cannot help.
+    /// The input is invalid, such as a missing file, a bad name or an unknown node. Retrying cannot help.
     BadInput,
-    /// The request is valid but could not be carried out.
+    /// The input is valid, but the operation failed.
     Failed,
-    /// A defect of Stead itself.
+    /// A bug in Stead.
     Internal,
-    /// The user stopped it.
+    /// The user interrupted the command.
     Interrupted,
 }
 
 impl FailureKind {
-    /// The exit code of a command that ends with it: 2 for bad input, 130 (128 + SIGINT) when interrupted, else 1.
+    /// Returns the exit code: 2 for bad input, 130 (128 + SIGINT) for an interruption, and 1 otherwise.
     pub const fn exit_code(self) -> u8 {
         match self {
             Self::BadInput => 2,
@@ -31,30 +31,28 @@ impl FailureKind {
     }
 }
 
-/// An error that knows its kind and its remedy.
+/// An error that can classify itself and suggest a fix.
 ///
-/// Both methods look through wrappers: an implementation delegates to the source that decides.
+/// A wrapper error should delegate both methods to its source.
 pub trait Failure: Error {
-    /// The kind of failure.
     fn failure_kind(&self) -> FailureKind {
         FailureKind::Failed
     }
 
-    /// The remedy for the user: a lowercase fragment that does not repeat the message.
+    /// Returns a suggested fix. It starts in lowercase and does not repeat the error message.
     fn hint(&self) -> Option<String> {
         None
     }
 
-    /// Whether the request is wrong.
     fn is_bad_input(&self) -> bool {
         self.failure_kind() == FailureKind::BadInput
     }
 }
 
-/// A system call failed. Whether the request is wrong depends on who named the file, so the caller decides.
+/// An I/O error is not bad input by default. Only the caller knows whether the user supplied the path.
 impl Failure for io::Error {}
 
-/// A value could not be serialised, or JSON written by Stead could not be parsed.
+/// JSON errors concern data that Stead produced, so they are not bad input.
 impl Failure for serde_json::Error {}
 
 #[cfg(test)]

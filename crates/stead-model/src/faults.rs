@@ -1,38 +1,39 @@
-//! Faults of a link, as values and as text. Cluster files, the switch and the links of a cluster's network use the same ones.
+//! Network fault settings (delay, loss, rate limits and so on) and their text formats.
 //!
-//! Does not apply them to frames: that is up to what carries the link.
+//! Cluster files, the switch and cluster networks share these types. Applying the faults to traffic is left to the code
+//! that implements the link.
 
 use crate::{Failure, FailureKind};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{borrow::Cow, fmt, str::FromStr, time::Duration};
 
-/// Longer delays are refused: a link that bad is down.
+/// The maximum delay. Use `down` to simulate anything worse.
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
-/// Faults of one direction of a link. The default has none.
+/// The faults in one direction of a link. The default is no faults.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Faults {
-    /// Each frame arrives so many microseconds later.
+    /// The delay added to each frame, in microseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub delay_us: u64,
-    /// The delay of each frame differs by up to so many microseconds, up or down. Frames may overtake each other.
+    /// The maximum random variation of the delay in either direction, in microseconds. Jitter can reorder frames.
     #[serde(skip_serializing_if = "is_default")]
     pub jitter_us: u64,
-    /// The share of frames that are lost.
+    /// The percentage of frames to drop.
     #[serde(skip_serializing_if = "is_default")]
     pub loss_percent: f64,
-    /// The share of frames that arrive twice.
+    /// The percentage of frames to duplicate.
     #[serde(skip_serializing_if = "is_default")]
     pub duplicate_percent: f64,
-    /// The share of frames that are overtaken by those behind them.
+    /// The percentage of frames to deliver out of order.
     #[serde(skip_serializing_if = "is_default")]
     pub reorder_percent: f64,
-    /// Bits a second that the link carries; 0 for any number.
+    /// The bandwidth limit in bits per second, or 0 for unlimited.
     #[serde(skip_serializing_if = "is_default")]
     pub rate_bits: u64,
-    /// Nothing arrives.
+    /// Whether all frames are dropped.
     #[serde(skip_serializing_if = "is_default")]
     pub down: bool,
 }
@@ -41,29 +42,22 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// A change of a direction's faults. `None` leaves a fault as it is.
+/// An update to [`Faults`]. Fields that are `None` stay unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Change {
-    /// Ends all faults first.
+    /// Whether to remove all existing faults first.
     pub clear: bool,
-    /// As [`Faults::delay_us`].
     pub delay_us: Option<u64>,
-    /// As [`Faults::jitter_us`].
     pub jitter_us: Option<u64>,
-    /// As [`Faults::loss_percent`].
     pub loss_percent: Option<f64>,
-    /// As [`Faults::duplicate_percent`].
     pub duplicate_percent: Option<f64>,
-    /// As [`Faults::reorder_percent`].
     pub reorder_percent: Option<f64>,
-    /// As [`Faults::rate_bits`].
     pub rate_bits: Option<u64>,
-    /// As [`Faults::down`].
     pub down: Option<bool>,
 }
 
-/// Replaces all faults by these.
+/// Creates a change that replaces all existing faults.
 impl From<Faults> for Change {
     fn from(faults: Faults) -> Self {
         Self {
@@ -79,23 +73,18 @@ impl From<Faults> for Change {
     }
 }
 
-/// Text that is not a fault, or a fault out of range.
+/// A fault value is malformed or out of range.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum FaultError {
-    /// The delay is too long.
-    #[error("a delay of {} s is longer than {} s", .0.as_secs_f64(), MAX_DELAY.as_secs())]
+    #[error("a delay of {} s exceeds the maximum of {} s", .0.as_secs_f64(), MAX_DELAY.as_secs())]
     Delay(Duration),
-    /// Not a share.
     #[error("{0}% is not between 0% and 100%")]
     Percent(f64),
-    /// Not a time.
-    #[error("write a time with its unit, as 20ms, 1.5s or 300us")]
+    #[error("expected a duration with a unit, such as 20ms, 1.5s or 300us")]
     NoTime,
-    /// Not a percentage.
-    #[error("write a percentage, as 1% or 0.1%")]
+    #[error("expected a percentage, such as 1% or 0.1%")]
     NoPercentage,
-    /// Not a rate.
-    #[error("write bits a second with their unit, as 10mbit, 1gbit or 64kbit")]
+    #[error("expected a bit rate with a unit, such as 10mbit, 1gbit or 64kbit")]
     NoRate,
 }
 
@@ -106,10 +95,7 @@ impl Failure for FaultError {
 }
 
 impl Faults {
-    /// The faults after a change.
-    ///
-    /// # Errors
-    /// A value is out of range.
+    /// Returns the faults with `change` applied. Fails if a resulting value is out of range.
     pub fn changed(self, change: &Change) -> Result<Self, FaultError> {
         let old = if change.clear { Self::default() } else { self };
         let new = Self {
@@ -134,7 +120,7 @@ impl Faults {
         Ok(new)
     }
 
-    /// Adds the faults of `other`, whose values win where both have the same fault.
+    /// Merges in the faults of `other`, which takes precedence where both set the same fault.
     pub fn with(self, other: &Self) -> Self {
         fn either<T: Default + PartialEq>(own: T, other: T) -> T {
             if other == T::default() { own } else { other }
@@ -150,18 +136,17 @@ impl Faults {
         }
     }
 
-    /// Whether there are no faults.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether frames may arrive later than without faults.
+    /// Returns whether any of the faults can delay frames.
     pub fn delays(&self) -> bool {
         self.delay_us > 0 || self.jitter_us > 0 || self.rate_bits > 0 || self.reorder_percent > 0.0
     }
 }
 
-/// `delay 20ms, loss 1%`, or `none`.
+/// Formats the faults as a list such as `delay 20ms, loss 1%`, or as `none`.
 impl fmt::Display for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let words = [
@@ -179,34 +164,25 @@ impl fmt::Display for Faults {
     }
 }
 
-/// Parses a time such as `20ms` into microseconds.
-///
-/// # Errors
-/// [`FaultError::NoTime`].
+/// Parses a duration such as `20ms` into microseconds.
 pub fn parse_time(text: &str) -> Result<u64, FaultError> {
     let units = [("us", 1.0), ("µs", 1.0), ("ms", 1e3), ("s", 1e6), ("min", 6e7), ("h", 3.6e9)];
     number(&text.to_lowercase(), &units).ok_or(FaultError::NoTime).map(|us| us as u64)
 }
 
-/// Parses a percentage, with or without `%`.
-///
-/// # Errors
-/// [`FaultError::NoPercentage`] or [`FaultError::Percent`].
+/// Parses a percentage from 0 to 100. The `%` sign is optional.
 pub fn parse_percent(text: &str) -> Result<f64, FaultError> {
     let percent = number(text, &[("%", 1.0), ("", 1.0)]).ok_or(FaultError::NoPercentage)?;
     if percent > 100.0 { Err(FaultError::Percent(percent)) } else { Ok(percent) }
 }
 
-/// Parses a rate such as `10mbit` into bits a second.
-///
-/// # Errors
-/// [`FaultError::NoRate`].
+/// Parses a bit rate such as `10mbit` into bits per second.
 pub fn parse_rate(text: &str) -> Result<u64, FaultError> {
     let units = [("kbit", 1e3), ("mbit", 1e6), ("gbit", 1e9), ("bit", 1.0)];
     number(&text.to_lowercase(), &units).ok_or(FaultError::NoRate).map(|bits| bits as u64)
 }
 
-/// Parses a number with one of these units. 0 needs no unit.
+/// Parses a number followed by one of `units`. The unit may be omitted for 0.
 fn number(text: &str, units: &[(&str, f64)]) -> Option<f64> {
     if text == "0" {
         return Some(0.0);
@@ -217,7 +193,7 @@ fn number(text: &str, units: &[(&str, f64)]) -> Option<f64> {
     digits.parse::<f64>().ok().filter(|_| is_plain).map(|n| n * unit)
 }
 
-/// Defines a number that is serialised as text with its unit.
+/// Defines a numeric newtype that is serialized as a string with its unit.
 macro_rules! written {
     ($(#[$doc:meta])* $ty:ident($inner:ty), $parse:path, $example:literal) => {
         $(#[$doc])*
@@ -252,19 +228,19 @@ macro_rules! written {
 }
 
 written!(
-    /// A time in microseconds, written `20ms`, `1.5s` or `300us`.
+    /// A duration in microseconds, written as `20ms`, `1.5s` or `300us`.
     Time(u64),
     parse_time,
     "20ms"
 );
 written!(
-    /// A share of frames, written `1%`.
+    /// A percentage of frames, written as `1%`.
     Share(f64),
     parse_percent,
     "1%"
 );
 written!(
-    /// Bits a second, written `10mbit`.
+    /// A rate in bits per second, written as `10mbit`.
     Bitrate(u64),
     parse_rate,
     "10mbit"
@@ -338,7 +314,7 @@ mod tests {
     }
 
     proptest! {
-        /// A cluster's record keeps these values as text.
+        /// The cluster record stores these values as text.
         #[test]
         fn written_words_mean_the_same(us in 0u64..1 << 40, bits in 0u64..1 << 40, tenths in 0u32..=1000) {
             prop_assert_eq!(Time(us).to_string().parse::<Time>().unwrap(), Time(us));

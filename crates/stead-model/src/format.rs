@@ -1,11 +1,11 @@
-//! Versions of stored formats: state files, journal entries, image manifests and the records in `user.stead.*` keys.
+//! Versioning for stored formats: state files, journal entries, image manifests and the records in `user.stead.*` keys.
 //!
-//! A stored document is JSON, and its version is the number in its top-level `schema` key. A document without that key has
-//! version 1. [`decode`] migrates older versions, and refuses newer ones with [`FormatError::Newer`]. Code that gets this
-//! error must not overwrite or delete the document, or treat it as absent.
+//! A stored document is JSON, and its top-level `schema` key holds its version. A document without that key has version
+//! 1. [`decode`] migrates older versions and rejects newer ones with [`FormatError::Newer`]. A caller that gets this
+//! error must not overwrite or delete the document, or treat it as missing.
 //!
-//! To change a format, add an optional key, or append a [`Migration`], which raises the version. `docs/formats.md` lists the
-//! formats. This module does not read or write files: see `stead-files`.
+//! To change a format, either add an optional key, or append a [`Migration`], which increments the version.
+//! `docs/formats.md` lists all formats. File I/O is left to `stead-files`.
 
 use crate::Failure;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -15,20 +15,20 @@ use std::{error::Error, io};
 /// The top-level key that holds a document's version.
 pub const VERSION_KEY: &str = "schema";
 
-/// The longest part of a parser's message that an error repeats, in characters.
+/// Maximum number of characters of a parser message to include in an error.
 const MAX_DETAIL: usize = 200;
 
-/// Rewrites a document of one version into the next version.
+/// Converts a document from one version to the next.
 pub type Migration = fn(&mut Map<String, Value>);
 
-/// How a document carries its version.
+/// How a document stores its version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Tag {
     /// [`encode`] adds the key and [`decode`] removes it.
     Added,
-    /// The type has a `schema` field of its own.
+    /// The type has its own `schema` field.
     Field,
-    /// As [`Tag::Added`], but version 1 is written without the key.
+    /// Like [`Tag::Added`], but version 1 is written without the key.
     Implicit,
 }
 
@@ -41,37 +41,34 @@ pub struct Format {
 }
 
 impl Format {
-    /// A format whose documents get a `schema` key when they are written. `name` appears in errors.
+    /// Declares a format whose documents get a `schema` key when written. `name` is used in error messages.
     pub const fn new(name: &'static str) -> Self {
         Self { name, tag: Tag::Added, migrations: &[] }
     }
 
-    /// A format whose type has a `schema` field of its own.
+    /// Declares a format whose type has its own `schema` field.
     pub const fn with_field(name: &'static str) -> Self {
         Self { tag: Tag::Field, ..Self::new(name) }
     }
 
-    /// A format whose version 1 is written without the `schema` key. This is for documents that a released supervisor, node
-    /// or second operator may still read, because those releases refuse unknown keys.
+    /// Declares a format whose version 1 is written without the `schema` key. Use this for documents that an already
+    /// released supervisor, node or command may read, because those releases reject unknown keys.
     pub const fn implicit(name: &'static str) -> Self {
         Self { tag: Tag::Implicit, ..Self::new(name) }
     }
 
-    /// Sets the migrations. The first one turns version 1 into version 2, and so on.
+    /// Sets the migrations. The first converts version 1 to version 2, and so on.
     #[must_use]
     pub const fn migrations(self, migrations: &'static [Migration]) -> Self {
         Self { migrations, ..self }
     }
 
-    /// The version that this build writes, and the newest that it reads.
+    /// Returns the version that this build writes, which is also the newest that it can read.
     pub const fn version(&self) -> u32 {
         self.migrations.len() as u32 + 1
     }
 
-    /// Checks a version number that a document states.
-    ///
-    /// # Errors
-    /// The version is newer than [`Format::version`].
+    /// Fails if `found` is newer than [`Format::version`].
     pub fn check(&self, found: u64) -> Result<(), NewerFormat> {
         let supported = self.version();
         if found > u64::from(supported) {
@@ -80,10 +77,8 @@ impl Format {
         Ok(())
     }
 
-    /// Migrates a document to the current version, and leaves the `schema` key only if the type has such a field.
-    ///
-    /// # Errors
-    /// The document has a newer version.
+    /// Migrates a document to the current version, and fails if it is newer. The `schema` key is removed unless the
+    /// type has such a field.
     pub fn upgrade(&self, document: &mut Value) -> Result<(), NewerFormat> {
         let Some(object) = document.as_object_mut() else { return Ok(()) };
         let stated = object.get(VERSION_KEY).and_then(Value::as_u64).filter(|version| *version > 0);
@@ -101,8 +96,8 @@ impl Format {
         Ok(())
     }
 
-    /// Classifies a parser's error. Keys and values are never removed from a format, so an unknown one comes from a later
-    /// release that added it without raising the version.
+    /// Classifies a parse error. Keys and enum values are never removed from a format, so an unknown one must have been
+    /// added by a later release without a version change.
     fn error(&self, source: &serde_json::Error) -> FormatError {
         let message = source.to_string();
         let short = |text: &str| text.chars().take(MAX_DETAIL).collect();
@@ -114,17 +109,16 @@ impl Format {
     }
 }
 
-/// A type that is stored, and read again by later releases.
+/// A type that is stored on disk and must remain readable by later releases.
 #[diagnostic::on_unimplemented(
     note = "stored types need a format version: implement `stead_model::format::Stored`, or wrap a list or string in `Plain`"
 )]
 pub trait Stored: Serialize + DeserializeOwned {
-    /// The format of its documents.
     const FORMAT: Format;
 }
 
-/// A stored string, list or map. Such a value has no place for a version, so any later version must be an object with a
-/// `schema` key.
+/// A stored string, list or map. Such a value cannot hold a version, so any later version of it must be an object with
+/// a `schema` key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Plain<T>(pub T);
@@ -136,22 +130,19 @@ impl<T: Serialize + DeserializeOwned> Stored for Plain<T> {
 /// A document was written by a newer release of Stead.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NewerFormat {
-    /// It states a newer version.
+    /// The document has a newer format version.
     #[error(
         "the {format} was written by a newer Stead (format version {found}, this release reads up to {supported}): upgrade Stead"
     )]
     Version {
-        /// The format's name.
         format: &'static str,
-        /// The version that the document states.
         found: u64,
-        /// The newest version that this build reads.
+        /// The newest version that this build can read.
         supported: u32,
     },
-    /// It has a key or a value that this build does not know.
+    /// The document has a key or enum value that this build does not recognize.
     #[error("the {format} was written by a newer Stead ({unknown}): upgrade Stead")]
     Content {
-        /// The format's name.
         format: &'static str,
         /// The parser's description, such as ``unknown field `later` ``.
         unknown: String,
@@ -159,7 +150,7 @@ pub enum NewerFormat {
 }
 
 impl NewerFormat {
-    /// Finds this error among `error` and its sources, including the payloads of I/O errors.
+    /// Searches an error chain for this error, including inside I/O errors.
     pub fn find<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e Self> {
         if let Some(FormatError::Newer(newer)) = error.downcast_ref() {
             return Some(newer);
@@ -177,15 +168,13 @@ impl Failure for NewerFormat {}
 /// A stored document cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// A newer release wrote it.
     #[error(transparent)]
     Newer(#[from] NewerFormat),
-    /// It is not JSON, or not a document of this format.
+    /// The document is not valid JSON or does not match the format.
     #[error("invalid {format}: {detail}")]
     Invalid {
-        /// The format's name.
         format: &'static str,
-        /// The start of the parser's message.
+        /// The parser's message, truncated.
         detail: String,
     },
 }
@@ -198,20 +187,20 @@ impl From<FormatError> for io::Error {
     }
 }
 
-/// Parses a document of this or any earlier version.
+/// Parses a document of the current or any earlier version.
 ///
 /// # Errors
-/// The document is from a newer release, or invalid.
+/// Fails if the document is invalid or was written by a newer release.
 pub fn decode<T: Stored>(json: impl AsRef<[u8]>) -> Result<T, FormatError> {
     let mut document: Value = serde_json::from_slice(json.as_ref()).map_err(|e| T::FORMAT.error(&e))?;
     T::FORMAT.upgrade(&mut document)?;
     T::deserialize(&document).map_err(|e| T::FORMAT.error(&e))
 }
 
-/// Converts a value to a document of the current version. `to_string()` of the result is compact JSON.
+/// Serializes a value as a document of the current version. Call `to_string()` on the result for compact JSON.
 ///
 /// # Errors
-/// The value cannot be represented as JSON, for example a path that is not UTF-8.
+/// Fails if the value cannot be represented in JSON, such as a path that is not UTF-8.
 pub fn encode<T: Stored>(value: &T) -> serde_json::Result<Value> {
     let mut document = serde_json::to_value(value)?;
     let version = T::FORMAT.version();

@@ -1,11 +1,11 @@
-//! Versions of Go: what a host has, and what a module needs.
+//! Go version numbers, for comparing the installed toolchain with a module's requirement.
 
 use std::{fmt, str::FromStr};
 
-/// The oldest Go that builds the programs of every recipe that is shipped.
+/// The oldest Go version that can build the programs of all built-in recipes.
 pub const SHIPPED_RECIPES_NEED: &str = "1.26.8";
 
-/// A version of Go, ordered as Go orders them: `1.26` (the language) < `1.26rc1` < `1.26.0`.
+/// A Go version, with Go's own ordering: `1.26` (the language version) < `1.26rc1` < `1.26.0`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GoVersion {
     major: u32,
@@ -24,7 +24,7 @@ enum Stage {
 
 impl FromStr for GoVersion {
     type Err = ();
-    /// With or without `go` before it; what a distribution appends is passed over.
+    /// Accepts an optional `go` prefix, and ignores distribution suffixes.
     fn from_str(text: &str) -> Result<Self, ()> {
         let text = text.strip_prefix("go").unwrap_or(text);
         let text = text.split([' ', '-', '+']).next().unwrap_or(text);

@@ -1,33 +1,34 @@
-//! Container images that nodes have without a registry: named by a recipe or a cluster file, imported at boot.
+//! Container images that are preloaded on nodes. A recipe or cluster file lists them, and the node imports them at boot
+//! without a registry.
 
 use crate::recipe::OciBase;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The folder in a node whose archives its container runtime imports at boot, in the order of their names.
+/// The directory on a node whose archives the container runtime imports at boot, in name order.
 pub const FOLDER: &str = "/usr/lib/stead/containers";
 
-/// A container image: exactly one of `recipe`, `oci` and `registry`.
+/// A container image to preload. Set exactly one of `recipe`, `oci` and `registry`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImageSource {
-    /// A recipe with `kind: container`, relative to the file that names it.
+    /// The path of a recipe with `kind: container`, relative to this file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recipe: Option<String>,
-    /// An OCI image layout (a folder or its tar), or what `docker save` writes.
+    /// An OCI image layout (a directory or tar archive), or an archive from `docker save`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oci: Option<OciBase>,
-    /// A name in a registry with a tag or a digest, e.g. `registry.example/app:1.2`.
+    /// An image reference with a tag or digest, such as `registry.example/app:1.2`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<String>,
-    /// With `oci`: the name it gets, when its archive has no full name, or another one.
+    /// The name to import the image as. Valid only with `oci`, and required if the archive has no fully qualified name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
 }
 
 impl ImageSource {
-    /// What it is named by, for steps and messages.
+    /// Returns a label for this image in progress output and error messages.
     pub fn label(&self) -> &str {
         let oci = self.oci.as_ref().map(|o| o.path.as_str());
         self.name
@@ -38,25 +39,25 @@ impl ImageSource {
             .unwrap_or_default()
     }
 
-    /// The rules between keys; the error is (key, why).
+    /// Validates the combination of keys. The error is a key and a message.
     fn check(&self) -> Result<(), (&'static str, String)> {
         let ways = [self.recipe.is_some(), self.oci.is_some(), self.registry.is_some()];
         if ways.iter().filter(|w| **w).count() != 1 {
-            return Err(("", "needs exactly one of \"recipe\", \"oci\" and \"registry\"".into()));
+            return Err(("", "set exactly one of `recipe`, `oci` and `registry`".into()));
         }
         if self.oci.as_ref().and_then(|o| o.reference.as_ref()).is_some_and(String::is_empty) {
-            return Err(("oci.ref", "is empty: it is a tag or a digest".into()));
+            return Err(("oci.ref", "the value is empty; expected a tag or digest".into()));
         }
         if let Some(name) = &self.registry {
             name.parse::<Reference>().map_err(|why| ("registry", why))?;
         }
         if let Some(name) = &self.name {
             if self.oci.is_none() {
-                return Err(("name", "goes with \"oci\": others have their names already".into()));
+                return Err(("name", "`name` is valid only with `oci`, because other sources already have a name".into()));
             }
             match name.parse::<Reference>() {
                 Ok(reference) if reference.digest.is_none() => {}
-                Ok(_) => return Err(("name", format!("{name:?} has a digest, which cannot be given"))),
+                Ok(_) => return Err(("name", format!("{name:?} must not include a digest"))),
                 Err(why) => return Err(("name", why)),
             }
         }
@@ -64,10 +65,7 @@ impl ImageSource {
     }
 }
 
-/// Checks each source. The error is (key, why), the key as `images[2].registry`.
-///
-/// # Errors
-/// The first source that breaks a rule.
+/// Validates each source. The error is a key path, such as `images[2].registry`, and a message.
 pub fn check_all(images: &[ImageSource]) -> Result<(), (String, String)> {
     images.iter().enumerate().try_for_each(|(n, image)| {
         image.check().map_err(|(key, why)| {
@@ -77,7 +75,7 @@ pub fn check_all(images: &[ImageSource]) -> Result<(), (String, String)> {
     })
 }
 
-/// The name of an image in registries and runtimes, in full: `nginx:1.27` is `docker.io/library/nginx:1.27`.
+/// A fully qualified container image reference. `nginx:1.27` is normalized to `docker.io/library/nginx:1.27`.
 ///
 /// ```
 /// let name: stead_model::images::Reference = "nginx:1.27".parse().unwrap();
@@ -85,16 +83,14 @@ pub fn check_all(images: &[ImageSource]) -> Result<(), (String, String)> {
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reference {
-    /// Registry and path: `docker.io/library/nginx`.
+    /// The registry and path, such as `docker.io/library/nginx`.
     pub repository: String,
-    /// `1.27`.
     pub tag: Option<String>,
-    /// `sha256:…`.
     pub digest: Option<crate::Digest>,
 }
 
 impl Reference {
-    /// The names under which a runtime finds it: one by its tag, one by its digest.
+    /// Returns the names that a runtime uses for the image: one with the tag and one with the digest.
     pub fn names(&self) -> Vec<String> {
         let tag = self.tag.iter().map(|tag| format!("{}:{tag}", self.repository));
         tag.chain(self.digest.iter().map(|digest| format!("{}@{digest}", self.repository))).collect()
@@ -112,7 +108,7 @@ impl fmt::Display for Reference {
 impl std::str::FromStr for Reference {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not an image's name (registry/name:tag)");
+        let wrong = || format!("{text:?} is not a valid image reference; expected registry/name:tag");
         let (rest, digest) = match text.split_once('@') {
             Some((rest, digest)) => (rest, Some(digest.parse().map_err(|_| wrong())?)),
             None => (text, None),
@@ -122,9 +118,9 @@ impl std::str::FromStr for Reference {
             _ => (rest, None),
         };
         if tag.is_none() && digest.is_none() {
-            return Err(format!("{text:?} has no tag: registry/name:tag"));
+            return Err(format!("{text:?} has no tag; expected registry/name:tag"));
         }
-        // As every runtime reads it: the first part is a registry if it cannot be a folder's name.
+        // As in other runtimes, the first component is a registry if it looks like a hostname.
         let repository = match path.split_once('/') {
             Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => path.to_owned(),
             Some(_) => format!("docker.io/{path}"),
@@ -199,12 +195,12 @@ mod tests {
         let images = read("{oci: {path: layout, ref: v1}, name: \"app:1\"}").unwrap();
         assert_eq!((images[0].label(), images[1].label()), ("pause.yaml", "app:1"));
         for (source, expected) in [
-            ("{}", "r.yaml:5: images[1]: needs exactly one of"),
-            ("{recipe: a, oci: b}", "r.yaml:5: images[1]: needs exactly one of"),
+            ("{}", "r.yaml:5: images[1]: set exactly one of"),
+            ("{recipe: a, oci: b}", "r.yaml:5: images[1]: set exactly one of"),
             ("{registry: nginx}", "r.yaml:5: images[1].registry: \"nginx\" has no tag"),
-            ("{registry: \"nginx:1\", name: \"a:1\"}", "r.yaml:5: images[1].name: goes with \"oci\""),
+            ("{registry: \"nginx:1\", name: \"a:1\"}", "r.yaml:5: images[1].name: `name` is valid only with `oci`"),
             ("{oci: a, name: A}", "images[1].name: \"A\" has no tag"),
-            ("{oci: {path: a, ref: \"\"}}", "images[1].oci.ref: is empty"),
+            ("{oci: {path: a, ref: \"\"}}", "images[1].oci.ref: the value is empty"),
             ("{file: a}", "file"),
         ] {
             let error = read(source).unwrap_err();
@@ -213,7 +209,7 @@ mod tests {
     }
 
     proptest! {
-        /// A name in full is its own full name.
+        /// Normalizing a reference twice gives the same result.
         #[test]
         fn full_names_stay(text in "[a-zA-Z0-9./:@_-]{0,40}") {
             if let Ok(reference) = text.parse::<Reference>() {

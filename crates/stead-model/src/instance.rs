@@ -1,46 +1,48 @@
-//! The settings of instances that Stead reads or writes, in the engines' own words and in its own (`user.*`).
+//! The instance configuration keys that Stead reads or writes: the engines' own keys, and Stead's `user.*` keys.
 
 use serde::{Deserialize, Serialize};
 
-/// The instance's group; groups belong to a project.
+/// The instance's placement group. Groups are scoped to a project.
 pub const GROUP: &str = "user.stead.group";
-/// `spread` or `compact`.
+/// The group's placement mode: `spread` or `compact`.
 pub const GROUP_MODE: &str = "user.stead.group.mode";
-/// `strict` or `preferred`.
+/// Whether the group's mode is `strict` or `preferred`.
 pub const GROUP_STRENGTH: &str = "user.stead.group.strength";
-/// `strict` or `preferred`: how binding it is to spread the group across failure domains.
+/// Whether spreading the group across failure domains is `strict` or `preferred`.
 pub const GROUP_DOMAINS: &str = "user.stead.group.domains";
-/// Of a cluster member: its failure domain, such as its rack.
+/// A cluster member's failure domain, such as its rack.
 pub const DOMAIN: &str = "user.stead.domain";
-/// `true` if the instance must never be moved.
+/// Set to `true` to prevent the instance from ever being moved.
 pub const PIN: &str = "user.stead.pin";
-/// Names of its devices that every member has an equivalent of, separated by commas. They do not prevent a move.
+/// A comma-separated list of devices that have an equivalent on every member, and so do not block a move.
 pub const PORTABLE_DEVICES: &str = "user.stead.portable-devices";
-/// The engine's setting for what happens to the instance when its member is evacuated.
+/// The engine's own key for how an instance is handled when its member is evacuated.
 pub const EVACUATE: &str = "cluster.evacuate";
-/// Roles that its member must have, separated by commas.
+/// A comma-separated list of roles that the instance's member must have.
 pub const ROLES: &str = "user.stead.roles";
-/// What its member's kernel must have, by parameter: `user.stead.sysctl.vm.max_map_count`. Also of a profile.
+/// The prefix for sysctls that the member must provide, as in `user.stead.sysctl.vm.max_map_count`. Also valid in
+/// profiles.
 pub const SYSCTL: &str = "user.stead.sysctl.";
-/// `true` if its member's kernel must have a module, by its name: `user.stead.module.br_netfilter`. Also of a profile.
+/// The prefix for kernel modules that the member must load, as in `user.stead.module.br_netfilter=true`. Also valid in
+/// profiles.
 pub const MODULE: &str = "user.stead.module.";
-/// The channel of images that it follows, where its image does not tell.
+/// The image channel that the instance follows, if its image does not specify one.
 pub const CHANNEL: &str = "user.stead.channel";
-/// `true` if its root disk holds no data, and may be made anew from an image.
+/// Set to `true` if the root disk holds no data and may be rebuilt from an image.
 pub const REBUILD: &str = "user.stead.rebuild";
-/// The interface whose address Terraform reports. Only its providers for Incus and LXD read this setting; they leave none of
-/// their own.
+/// The interface whose address Terraform reports. Only the Terraform providers for Incus and LXD read this key, and
+/// they set no key of their own.
 pub const TERRAFORM: &str = "user.access_interface";
-/// `true` if the instance must never be stopped when memory runs out.
+/// Set to `true` to prevent the instance from being stopped under memory pressure.
 pub const OOM_SKIP: &str = "user.oomSkip";
-/// Why and when Stead stopped the instance; written by Stead.
+/// Written by Stead to record when and why it stopped the instance.
 pub const STOPPED: &str = "user.stead.stopped";
 
-/// What the instance gets back when its move by a copy has ended, as JSON: settings that keep the copy and the original apart;
-/// written by Stead.
+/// Written by Stead during a copy-based move. It holds, as JSON, the settings to restore afterwards, which were changed
+/// so that the copy and the original do not conflict.
 pub const IDENTITY: &str = "user.stead.identity";
 
-/// Parses a boolean setting as both engines do (`IsTrue`, `IsFalse`): case-insensitively, in four spellings each.
+/// Parses a boolean as both engines do (`IsTrue`, `IsFalse`). Each value has four case-insensitive spellings.
 pub fn parse_bool(value: &str) -> Option<bool> {
     let is = |spellings: [&str; 4]| spellings.iter().any(|spelling| value.eq_ignore_ascii_case(spelling));
     is(["true", "1", "yes", "on"])
@@ -48,32 +50,32 @@ pub fn parse_bool(value: &str) -> Option<bool> {
         .or_else(|| is(["false", "0", "no", "off"]).then_some(false))
 }
 
-/// Whether the engines read a setting as true.
+/// Returns whether the engines would treat the value as true.
 pub fn is_true(value: Option<&str>) -> bool {
     value.and_then(parse_bool) == Some(true)
 }
 
-/// Whether a setting that protects an instance is set. Anything that does not clearly say no counts: the value was set for a
-/// reason, and leaving the instance alone does no harm.
+/// Returns whether a protection key is enabled. Any value that is not clearly false counts, because leaving an instance
+/// untouched is the safe choice.
 pub fn protects(value: Option<&str>) -> bool {
     value.is_some_and(|value| !value.is_empty() && parse_bool(value) != Some(false))
 }
 
-/// `cluster.evacuate`: what becomes of an instance when its member is emptied.
+/// The `cluster.evacuate` policy, which determines what happens to an instance when its member is evacuated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Evacuation {
-    /// It is moved.
+    /// The instance is moved.
     #[default]
     Move,
-    /// It is moved if that is possible while it runs, and otherwise stays.
+    /// The instance is moved only if live migration is possible.
     LiveOnly,
-    /// It is stopped and stays.
+    /// The instance is stopped and stays on its member.
     Stop,
 }
 
 impl Evacuation {
-    /// Parses `cluster.evacuate`; `None` for an unknown value.
+    /// Parses a `cluster.evacuate` value. Returns `None` if it is unknown.
     pub fn parse(value: Option<&str>) -> Option<Self> {
         match value.unwrap_or("") {
             "" | "auto" | "migrate" | "refresh-migrate" => Some(Self::Move),
@@ -83,7 +85,8 @@ impl Evacuation {
         }
     }
 
-    /// As [`Self::parse`], but an unknown value keeps the instance on its member. That is not permission to stop it.
+    /// Like [`Self::parse`], but an unknown value keeps the instance on its member. Callers must not take this as
+    /// permission to stop the instance.
     pub fn of(value: Option<&str>) -> Self {
         Self::parse(value).unwrap_or(Self::Stop)
     }

@@ -1,20 +1,20 @@
-//! kubeadm's documents: those written for an older kubeadm, as today's takes them.
+//! Migrates kubeadm configuration documents from older API versions to the current one.
 //!
-//! Pure, on documents that are read already. What has no counterpart today is left out and named in a note; what is already in today's version, or is not
-//! kubeadm's, passes as it is.
+//! Settings that no longer exist are dropped and reported in notes. Documents that already use the current version, or
+//! that are not for kubeadm, pass through unchanged. Parsing the documents is left to the caller.
 
 use serde_json::{Map, Value, json};
 
-/// The version that documents are translated to.
+/// The API version that documents are migrated to.
 pub const VERSION: &str = "kubeadm.k8s.io/v1beta4";
-/// Versions that are translated.
+/// The API versions that can be migrated.
 const OLDER: [&str; 3] = ["kubeadm.k8s.io/v1beta1", "kubeadm.k8s.io/v1beta2", "kubeadm.k8s.io/v1beta3"];
-/// Switches of kubeadm that it still has.
+/// The kubeadm feature gates that still exist.
 const FEATURES: [&str; 1] = ["RootlessControlPlane"];
-/// The taint of control planes, before and since Kubernetes 1.24.
+/// The control plane taint's key before and after Kubernetes 1.24.
 const MASTER: (&str, &str) = ("node-role.kubernetes.io/master", "node-role.kubernetes.io/control-plane");
 
-/// Arguments that components had at the time of the older documents, and no longer know: they would not start with them.
+/// Component arguments that have been removed since the older API versions. Components fail to start if given them.
 const GONE: [(&str, &[&str]); 6] = [
     (
         "apiServer",
@@ -83,7 +83,7 @@ const GONE: [(&str, &[&str]); 6] = [
     ),
     ("etcd.local", &["debug", "enable-v2", "enable-v2v3", "log-package-levels", "proxy"]),
     (
-        // All of Kubernetes' own.
+        // These apply to all components except etcd.
         "",
         &[
             "add-dir-header",
@@ -101,37 +101,37 @@ const GONE: [(&str, &[&str]); 6] = [
     ),
 ];
 
-/// Documents for today's kubeadm.
+/// The result of a migration.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Translated {
-    /// The documents, in their order.
+    /// The migrated documents, in their original order.
     pub documents: Vec<Value>,
-    /// What was left out or changed in meaning, one sentence each.
+    /// One message for each setting that was dropped or changed.
     pub notes: Vec<String>,
 }
 
 impl Translated {
-    /// The document of a kind of kubeadm's.
+    /// Returns the kubeadm document of the given kind.
     pub fn of(&mut self, kind: &str) -> Option<&mut Value> {
         self.documents.iter_mut().find(|d| d["kind"] == kind && is_kubeadms(d))
     }
 }
 
-/// Whether a document is for kubeadm itself.
+/// Returns whether a document belongs to the kubeadm API group.
 fn is_kubeadms(document: &Value) -> bool {
     document["apiVersion"].as_str().is_some_and(|v| v.starts_with("kubeadm.k8s.io/"))
 }
 
-/// Translates documents for an older kubeadm.
+/// Migrates documents to the current kubeadm API version.
 pub fn translate(documents: Vec<Value>) -> Translated {
     let mut all = Translated::default();
-    // Time limits moved from the whole cluster's document into that of the node.
+    // Timeouts moved from ClusterConfiguration to InitConfiguration and JoinConfiguration.
     let mut patience = None;
     for mut document in documents {
         if document["apiVersion"].as_str().is_some_and(|v| OLDER.contains(&v)) {
             let kind = document["kind"].as_str().unwrap_or_default().to_owned();
             if kind == "ClusterStatus" {
-                all.notes.push("ClusterStatus: kubeadm keeps no such list any more".to_owned());
+                all.notes.push("ClusterStatus: kubeadm no longer uses this document".to_owned());
                 continue;
             }
             let mut old = Old { kind, notes: &mut all.notes };
@@ -153,7 +153,7 @@ pub fn translate(documents: Vec<Value>) -> Translated {
     all
 }
 
-/// Sets a key of a map that may not be there yet.
+/// Sets a key in a nested map, creating the map if necessary.
 fn put(document: &mut Value, map: &str, key: &str, value: Value) {
     if !document[map].is_object() {
         document[map] = json!({});
@@ -161,7 +161,7 @@ fn put(document: &mut Value, map: &str, key: &str, value: Value) {
     document[map][key] = value;
 }
 
-/// An older document that is translated.
+/// The state for migrating one document.
 struct Old<'a> {
     kind: String,
     notes: &'a mut Vec<String>,
@@ -172,7 +172,7 @@ impl Old<'_> {
         self.notes.push(format!("{}.{key}: {why}", self.kind));
     }
 
-    /// Changes the document; returns how long a control plane may take to start, if it says so.
+    /// Migrates the document in place. Returns its control plane startup timeout, if it sets one.
     fn update(&mut self, document: &mut Value) -> Option<Value> {
         let mut patience = None;
         if let Some(own) = map(document, "nodeRegistration") {
@@ -190,20 +190,20 @@ impl Old<'_> {
         if let Some(dns) = map(document, "dns")
             && dns.remove("type").is_some_and(|kind| kind != "CoreDNS")
         {
-            self.note("dns.type", "the DNS of a cluster is always CoreDNS now");
+            self.note("dns.type", "the cluster DNS is now always CoreDNS");
         }
         if let Some(features) = map(document, "featureGates") {
             let gone: Vec<String> =
                 features.keys().filter(|f| !FEATURES.contains(&f.as_str())).cloned().collect();
             for name in gone {
                 features.remove(&name);
-                self.note(&format!("featureGates.{name}"), "kubeadm has no such switch any more");
+                self.note(&format!("featureGates.{name}"), "kubeadm no longer has this feature gate");
             }
         }
         if let Some(whole) = document.as_object_mut()
             && whole.remove("useHyperKubeImage").is_some_and(|wanted| wanted == true)
         {
-            self.note("useHyperKubeImage", "there is no such image any more");
+            self.note("useHyperKubeImage", "the hyperkube image no longer exists");
         }
         if let Some(time) = map(document, "discovery").and_then(|discovery| discovery.remove("timeout")) {
             put(document, "timeouts", "discovery", time);
@@ -216,7 +216,7 @@ impl Old<'_> {
         match own.get("criSocket").and_then(Value::as_str) {
             Some(docker) if docker.contains("dockershim") => {
                 own.remove("criSocket");
-                self.note("nodeRegistration.criSocket", "Docker is no runtime of Kubernetes any more");
+                self.note("nodeRegistration.criSocket", "Kubernetes no longer supports Docker as a runtime");
             }
             Some(path) if path.starts_with('/') => {
                 let address = format!("unix://{path}");
@@ -227,12 +227,12 @@ impl Old<'_> {
         for taint in own.get_mut("taints").and_then(Value::as_array_mut).into_iter().flatten() {
             if taint["key"] == MASTER.0 {
                 taint["key"] = MASTER.1.into();
-                self.note("nodeRegistration.taints", &format!("{} is called {} now", MASTER.0, MASTER.1));
+                self.note("nodeRegistration.taints", &format!("{} was renamed to {}", MASTER.0, MASTER.1));
             }
         }
     }
 
-    /// Arguments were a map, and are a list now.
+    /// Converts extra arguments from the old map format to the new list format.
     fn arguments(&mut self, own: &mut Map<String, Value>, key: &str, part: &str) {
         let Some(Value::Object(arguments)) = own.get(key) else { return };
         let mut list = Vec::new();
@@ -241,7 +241,7 @@ impl Old<'_> {
             let here = |of: &str| of == part || (of.is_empty() && !etcds);
             let gone = GONE.iter().any(|(of, names)| here(of) && names.contains(&name.as_str()));
             if gone || (etcds && name.starts_with("experimental-")) {
-                self.note(&format!("{part}.{key}.{name}"), "the component has no such argument any more");
+                self.note(&format!("{part}.{key}.{name}"), "the component no longer supports this argument");
                 continue;
             }
             let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -318,7 +318,7 @@ nodeRegistration: {criSocket: /var/run/dockershim.sock}
 "#,
         ));
         let note =
-            "JoinConfiguration.nodeRegistration.criSocket: Docker is no runtime of Kubernetes any more";
+            "JoinConfiguration.nodeRegistration.criSocket: Kubernetes no longer supports Docker as a runtime";
         assert_eq!(new.notes, [note]);
         let join = new.of("JoinConfiguration").unwrap();
         assert_eq!(join["timeouts"]["discovery"], "5m0s");
@@ -338,7 +338,7 @@ nodeRegistration: {criSocket: /var/run/dockershim.sock}
         assert_eq!(translate(documents.clone()), Translated { documents, notes: vec![] });
     }
 
-    /// A document with keys that the translation knows, and any values.
+    /// Generates documents with keys that the migration handles and arbitrary values.
     fn documents() -> impl Strategy<Value = Value> {
         let leaf = prop_oneof![
             Just(Value::Null),

@@ -1,6 +1,7 @@
-//! Kubernetes: a node's part in a cluster, as its node spec says it.
+//! The Kubernetes section of a node spec.
 //!
-//! Everything is resolved: address families, ranges and labels are written out, so that a node chooses nothing.
+//! All values, including IP families, address ranges and labels, are fully resolved, so the node makes no choices of
+//! its own.
 
 use crate::recipe::Scalar;
 use ipnet::IpNet;
@@ -12,112 +13,112 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-/// Port of the Kubernetes API on every control plane.
+/// The Kubernetes API port on every control plane node.
 pub const API_PORT: u16 = 6443;
-/// Port of a cluster's own container registry on its node.
+/// The port on which a node serves the cluster's container registry.
 pub const REGISTRY_PORT: u16 = 5000;
-/// The Debian package of that registry.
+/// The Debian package that provides the container registry.
 pub const REGISTRY_PACKAGE: &str = "docker-registry";
-/// The Go module whose version is that of Kubernetes, as an image's manifest lists it.
+/// The Go module that identifies the Kubernetes version in an image manifest.
 pub const MODULE: &str = "k8s.io/kubernetes";
-/// The DNS domain of Services.
+/// The cluster's DNS domain for Services.
 pub const DOMAIN: &str = "cluster.local";
 
-/// A node's part in a Kubernetes cluster.
+/// A node's Kubernetes configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KubernetesSpec {
-    /// Whether the node is a control plane. It runs pods as well, unless a taint keeps them away.
+    /// Whether the node is a control plane. It also runs pods, unless it is tainted.
     pub control_plane: bool,
-    /// Who starts the components.
+    /// How the components are started.
     #[serde(default)]
     pub bootstrap: Bootstrap,
-    /// The node's addresses, one of each family that pods have; the first family is the primary one.
+    /// The node's addresses, one per IP family, with the primary family first.
     pub addresses: Vec<IpAddr>,
-    /// Ranges of pod addresses, one of each family, in the order of `addresses`. Each node gets a part of them.
+    /// The pod CIDRs, in the same family order as `addresses`. Each node is allocated a subnet of each.
     #[schemars(with = "Vec<String>")]
     pub pod_cidrs: Vec<IpNet>,
-    /// Ranges of Services' addresses, likewise.
+    /// The Service CIDRs, in the same family order as `addresses`.
     #[schemars(with = "Vec<String>")]
     pub service_cidrs: Vec<IpNet>,
-    /// Addresses of the first network for Services of type LoadBalancer; none are given out when empty.
+    /// Address ranges within the first network for Services of type LoadBalancer. If empty, no addresses are assigned.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "Vec<String>")]
     pub load_balancer_cidrs: Vec<IpNet>,
-    /// Names and addresses by which clients outside the cluster call its API, besides the nodes' own.
+    /// Additional DNS names and IP addresses to include in the API server's certificate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub api_names: Vec<String>,
-    /// Whether pods get their addresses and routes from Stead.
+    /// Whether Stead provides the pod network.
     #[serde(default)]
     pub pod_network: PodNetwork,
-    /// How Services are reached.
+    /// The kube-proxy mode.
     #[serde(default)]
     pub proxy: ProxyMode,
-    /// Labels of the Node.
+    /// Labels to set on the Node object.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Taints of the Node at its registration.
+    /// Taints to set when the node registers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taints: Vec<Taint>,
-    /// YAML documents that the first control plane applies once the API answers, by name, in the order of the names.
+    /// YAML manifests, keyed by name. The first control plane applies them in name order once the API is available.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub manifests: BTreeMap<String, String>,
-    /// What the user adds to components.
+    /// Additional arguments and configuration for Kubernetes components.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub components: BTreeMap<Component, ComponentOptions>,
-    /// The cluster's own container registry, if it has one.
+    /// The cluster's container registry, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<Registry>,
 }
 
-/// A container registry on one of the nodes, without encryption or passwords.
+/// A container registry that runs on one of the nodes, without TLS or authentication.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Registry {
-    /// Images of it are called `localhost:PORT/NAME`, on the nodes as on the host.
+    /// The port used in image names. Images are named `localhost:PORT/NAME` on both the nodes and the host.
     pub port: u16,
-    /// Where it serves; the node with this address runs it.
+    /// The address that the registry listens on. The node that has this address runs it.
     pub address: SocketAddr,
 }
 
-/// Who starts the components of a cluster.
+/// How the Kubernetes components are started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum Bootstrap {
-    /// The node: each component is a service of its own.
+    /// The node runs each component as a service.
     #[default]
     Direct,
-    /// kubeadm: the control plane runs in pods, as its users know it.
+    /// kubeadm runs the control plane as static pods.
     Kubeadm,
 }
 
-/// Where pods get their addresses and routes from.
+/// The provider of pod addresses and routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum PodNetwork {
-    /// From Stead: a bridge on each node and a route to each other node.
+    /// Use Stead's built-in network: a bridge on each node, and a route to every other node.
     #[default]
     Bridge,
-    /// From a network plugin that the user installs: nodes are ready once it is there.
+    /// Use a CNI plugin that you install. Nodes become ready once it is running.
     None,
 }
 
-/// How connections to Services find their pods.
+/// How traffic to a Service is routed to its pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum ProxyMode {
-    /// kube-proxy with nftables.
+    /// Run kube-proxy in nftables mode.
     #[default]
     Nftables,
-    /// kube-proxy with iptables.
+    /// Run kube-proxy in iptables mode.
     Iptables,
-    /// kube-proxy with IPVS.
+    /// Run kube-proxy in IPVS mode.
     Ipvs,
-    /// No kube-proxy: the network plugin does it.
+    /// Do not run kube-proxy. Use this if the CNI plugin replaces it.
     None,
 }
 
-/// A component that takes arguments and configuration of the user's.
+/// A Kubernetes component that accepts additional arguments or configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Component {
@@ -141,37 +142,35 @@ impl fmt::Display for Component {
     }
 }
 
-/// What the user adds to a component.
+/// Additional options for a Kubernetes component.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(deny_unknown_fields)]
 pub struct ComponentOptions {
-    /// Arguments, without the leading `--`; one of Stead's with the same name is replaced.
+    /// Command-line arguments, without the leading `--`. They override Stead's arguments of the same name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub arguments: BTreeMap<String, Scalar>,
-    /// Merged key by key over the configuration document that Stead writes; for kubelet and kube-proxy.
+    /// Settings to merge into the configuration file that Stead generates. Valid only for kubelet and kube-proxy.
     #[serde(default, skip_serializing_if = "serde_json::Value::is_null")]
     pub configuration: serde_json::Value,
 }
 
-/// A taint, written `key=value:Effect` or `key:Effect`, as kubectl does.
+/// A taint in kubectl's syntax: `key=value:Effect` or `key:Effect`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Taint {
-    /// Its key.
     pub key: String,
-    /// Its value; empty for none.
+    /// Empty if the taint has no value.
     pub value: String,
-    /// What becomes of pods that do not tolerate it.
     pub effect: TaintEffect,
 }
 
-/// What becomes of pods that do not tolerate a taint.
+/// The effect of a taint on pods that do not tolerate it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TaintEffect {
-    /// They are not scheduled there.
+    /// New pods are not scheduled on the node.
     NoSchedule,
-    /// They are scheduled there if there is no room elsewhere.
+    /// New pods are scheduled on the node only if no other node fits.
     PreferNoSchedule,
-    /// They are not scheduled there, and those that run there are evicted.
+    /// New pods are not scheduled on the node, and running pods are evicted.
     NoExecute,
 }
 
@@ -191,7 +190,7 @@ impl fmt::Display for Taint {
 impl std::str::FromStr for Taint {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a taint: KEY=VALUE:EFFECT or KEY:EFFECT");
+        let wrong = || format!("{text:?} is not a taint; expected KEY=VALUE:EFFECT or KEY:EFFECT");
         let (pair, effect) = text.rsplit_once(':').ok_or_else(wrong)?;
         let effect = match effect {
             "NoSchedule" => TaintEffect::NoSchedule,
@@ -199,7 +198,8 @@ impl std::str::FromStr for Taint {
             "NoExecute" => TaintEffect::NoExecute,
             _ => {
                 return Err(format!(
-                    "{text:?}: the effect {effect:?} is not one of NoSchedule, PreferNoSchedule, NoExecute"
+                    "taint {text:?} has unknown effect {effect:?}, expected one of NoSchedule, \
+                     PreferNoSchedule, NoExecute"
                 ));
             }
         };
@@ -226,12 +226,12 @@ impl JsonSchema for Taint {
         "Taint".into()
     }
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
-        schemars::json_schema!({ "type": "string", "description": "KEY=VALUE:EFFECT or KEY:EFFECT" })
+        schemars::json_schema!({ "type": "string", "description": "A taint, as KEY=VALUE:EFFECT or KEY:EFFECT." })
     }
 }
 
-/// Whether text is the key of a label or taint: `name` or `dns.domain/name`
-/// (Kubernetes, "Labels and Selectors", Syntax and character set).
+/// Returns whether `text` is a valid label or taint key: `name` or `dns.domain/name`. See "Syntax and character set" in
+/// the Kubernetes page "Labels and Selectors".
 pub fn is_qualified_name(text: &str) -> bool {
     let (prefix, name) = match text.split_once('/') {
         Some((prefix, name)) => (Some(prefix), name),
@@ -249,8 +249,8 @@ pub fn is_qualified_name(text: &str) -> bool {
     !name.is_empty() && is_label_value(name) && prefix.is_none_or(domain)
 }
 
-/// Whether text is the value of a label: empty, or up to 63 letters, digits, `-`, `_` and `.`, with a letter or digit at
-/// both ends.
+/// Returns whether `text` is a valid label value: empty, or up to 63 letters, digits, `-`, `_` and `.`, starting and
+/// ending with a letter or digit.
 pub fn is_label_value(text: &str) -> bool {
     let edge = |c: Option<char>| c.is_none_or(|c| c.is_ascii_alphanumeric());
     text.len() <= 63

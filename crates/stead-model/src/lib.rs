@@ -1,7 +1,7 @@
-//! Stead's data types. Serde only: nothing in this crate opens a file, a socket or a clock.
+//! Stead's file formats and messages, with their parsing and validation.
 //!
-//! Owns the shape of everything that crosses a boundary: the recipe, the image manifest, the cluster file, the
-//! machine file, the node spec, the messages of the agent API, what is kept of kernel contracts, and the table of engines. Does not act on them.
+//! This crate defines the recipe, the image manifest, the cluster, machine and pod files, the node spec, the agent API
+//! messages and the table of engines. It performs no I/O: nothing here opens a file or socket, or reads the clock.
 
 pub mod agent;
 pub mod cluster;

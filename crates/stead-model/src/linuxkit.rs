@@ -1,7 +1,8 @@
-//! LinuxKit's files as recipes. Pure.
+//! Converts a LinuxKit configuration into a recipe.
 //!
-//! A LinuxKit system is made of containers, a Stead node of packages. What LinuxKit's own containers do is taken where a node does the
-//! same, by itself or by a package; what is in a container of somebody else's is told, not guessed.
+//! A LinuxKit system consists of containers, while a Stead node consists of packages. LinuxKit's standard containers
+//! are mapped to built-in node features or to Debian packages. Third-party containers are reported to the user instead
+//! of being converted.
 
 use crate::{
     names::{ImageName, NameError},
@@ -12,16 +13,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A recipe, and what it lacks.
+/// The result of a conversion.
 #[derive(Debug)]
 pub struct Imported {
-    /// The recipe, as YAML. Its paths are as they were.
+    /// The recipe as YAML. File paths are copied unchanged.
     pub recipe: String,
-    /// Fragments for people: what was left out, or is elsewhere in Stead.
+    /// One message for each item that was not converted or is configured elsewhere in Stead.
     pub left_out: Vec<String>,
 }
 
-/// Other files have other keys.
+/// A LinuxKit configuration. Unknown keys are rejected, so that other YAML files are not mistaken for one.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct LinuxKit {
@@ -39,7 +40,7 @@ struct LinuxKit {
     files: Vec<SystemFile>,
     #[serde(default)]
     volumes: Vec<Value>,
-    // Stead checks what it downloads by digests.
+    // Ignored, because Stead verifies downloads by digest.
     #[serde(default, rename = "trust")]
     _trust: Value,
 }
@@ -80,7 +81,7 @@ struct SystemFile {
     metadata: Option<String>,
 }
 
-/// What is printed: the parts of a recipe that are used, in its usual order.
+/// The subset of a recipe that the conversion produces, in the usual key order.
 #[derive(Serialize)]
 struct Out {
     name: ImageName,
@@ -93,30 +94,28 @@ struct Out {
     disks: Vec<DiskRule>,
 }
 
-/// What a node does by itself: kernel parameters, randomness, the power button, mounts of the kernel's filesystems, firmware for them.
+/// LinuxKit containers whose function is built into a node, such as sysctls, entropy, the power button and
+/// pseudo-filesystem mounts.
 const OF_THE_NODE: [&str; 8] = ["acpid", "binfmt", "init", "rngd", "runc", "sysctl", "sysfs", "losetup"];
-/// Packages that every node of the shipped recipes has.
+/// Packages that all built-in recipes install.
 const PACKAGES: [&str; 3] = ["iproute2", "kmod", "mount"];
 
-/// Reads a file of LinuxKit's; `file` is for errors, `name` the recipe's.
-///
-/// # Errors
-/// [`SpecError`] with the line at fault.
+/// Converts a LinuxKit configuration into a recipe called `name`. `file` is used in error messages.
 pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecError> {
     let from: LinuxKit = text::from_yaml(file, yaml)?;
     let mut parts = Parts::default();
     if !from.kernel.image.is_empty() {
-        parts.left_out.push(format!("kernel {}: Debian's is used", from.kernel.image));
+        parts.left_out.push(format!("kernel {}: replaced by the Debian kernel", from.kernel.image));
     }
     if !from.kernel.cmdline.is_empty() {
         parts.left_out.push(format!(
-            "the kernel's arguments: give them to `stead image disk --cmdline \"{}\"`",
+            "kernel arguments: pass them with `stead image disk --cmdline \"{}\"`",
             from.kernel.cmdline
         ));
     }
     parts
         .left_out
-        .extend(from.kernel.ucode.map(|_| "the processor's microcode: use your firmware's".to_owned()));
+        .extend(from.kernel.ucode.map(|_| "CPU microcode: the firmware's version is used instead".to_owned()));
     for image in &from.init {
         parts.init(image);
     }
@@ -126,7 +125,7 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
     for container in &from.services {
         parts.service(container);
     }
-    parts.left_out.extend(from.onshutdown.iter().map(|c| format!("{} at shutdown: {}", c.name, c.image)));
+    parts.left_out.extend(from.onshutdown.iter().map(|c| format!("shutdown container {} ({})", c.name, c.image)));
     parts.left_out.extend((!from.volumes.is_empty()).then(|| "volumes".to_owned()));
     let files = from.files.into_iter().map(|file| parts.file(file)).collect();
     let disks = parts.disk().into_iter().collect();
@@ -142,23 +141,20 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
         disks,
     };
     let failed =
-        |e: &dyn std::fmt::Display| SpecError::about(file, yaml, "", format!("cannot be written: {e}"));
+        |e: &dyn std::fmt::Display| SpecError::about(file, yaml, "", format!("cannot serialize the recipe: {e}"));
     let value = serde_json::to_value(&out).map_err(|e| failed(&e))?;
     let recipe = serde_saphyr::to_string(&without_defaults(value)).map_err(|e| failed(&e))?;
     Ok(Imported { recipe, left_out: parts.left_out })
 }
 
-/// A name for the recipe, after the file's.
-///
-/// # Errors
-/// Nothing of it can be in a name.
+/// Derives a recipe name from a file name. Fails if the result is not a valid image name.
 pub fn name_of(file: &str) -> Result<ImageName, NameError> {
     let file = file.rsplit('/').next().unwrap_or_default();
     let stem = file.split('.').next().unwrap_or_default().to_ascii_lowercase().replace('_', "-");
     ImageName::new(stem)
 }
 
-/// Keys that say nothing are left out, as a person would.
+/// Removes keys with empty or default values, to keep the recipe readable.
 fn without_defaults(value: Value) -> Value {
     let says_nothing = |value: &Value| match value {
         Value::Null | Value::Bool(false) => true,
@@ -177,20 +173,20 @@ fn without_defaults(value: Value) -> Value {
     }
 }
 
-/// What is found on the way.
+/// The recipe parts collected during a conversion.
 #[derive(Default)]
 struct Parts {
     packages: Vec<&'static str>,
     onboot: Vec<Onboot>,
     services: Vec<Service>,
     left_out: Vec<String>,
-    /// Filesystem and label of a disk that is formatted.
+    /// The filesystem and label for the disk to format.
     format: Option<(Filesystem, String)>,
-    /// Where a disk is mounted.
+    /// The disk's mount point.
     mount: Option<String>,
 }
 
-/// The name of one of LinuxKit's own containers: `linuxkit/sshd:v1.0` is `sshd`.
+/// Returns the short name of a standard LinuxKit container, such as `sshd` for `linuxkit/sshd:v1.0`.
 fn own(image: &str) -> Option<&str> {
     let name = image.strip_prefix("docker.io/").unwrap_or(image).strip_prefix("linuxkit/")?;
     name.split([':', '@']).next()
@@ -200,21 +196,21 @@ impl Parts {
     fn leave(&mut self, container: &Container) {
         let Container { name, image, .. } = container;
         self.left_out.push(format!(
-            "{name}: nothing here does what is in {image}; add a package or a program that does"
+            "{name}: {image} has no Stead equivalent; add a package or program that replaces it"
         ));
     }
 
     fn init(&mut self, image: &str) {
         match own(image) {
             Some("containerd") => self.left_out.push(
-                "containerd: it only ran the containers of LinuxKit; services are processes here".to_owned(),
+                "containerd: not needed, because Stead runs services as processes".to_owned(),
             ),
             Some("ca-certificates") => self.packages.push("ca-certificates"),
             Some("firmware" | "firmware-all") => {
-                self.left_out.push("firmware: add Debian's packages for your devices".to_owned());
+                self.left_out.push("firmware: add the Debian firmware packages for your devices".to_owned());
             }
             Some(name) if OF_THE_NODE.contains(&name) => {}
-            _ => self.left_out.push(format!("{image} in the root")),
+            _ => self.left_out.push(format!("init image {image}")),
         }
     }
 
@@ -223,7 +219,7 @@ impl Parts {
         match own(&container.image) {
             Some("dhcpcd") => self.say_dhcp(),
             Some("ip") => {
-                self.left_out.push(format!("{}: addresses and routes are in the node spec", container.name))
+                self.left_out.push(format!("{}: configure addresses and routes in the node spec", container.name))
             }
             Some("format") => {
                 let filesystem = match option(&words, "-type") {
@@ -280,7 +276,7 @@ impl Parts {
             Some("openntpd" | "ntpd" | "chronyd") => add("chrony", &["/usr/sbin/chronyd", "-d"]),
             Some("dhcpcd") => self.say_dhcp(),
             Some("getty") => self.left_out.push(
-                "getty: `stead shell` is the way in; a login on the console needs a service of its own"
+                "getty: use `stead shell` instead, or add a service for console logins"
                     .to_owned(),
             ),
             Some(name) if OF_THE_NODE.contains(&name) => {}
@@ -289,7 +285,7 @@ impl Parts {
     }
 
     fn say_dhcp(&mut self) {
-        let said = "dhcpcd: an interface asks for its address when its node spec says `dhcp`".to_owned();
+        let said = "dhcpcd: set `dhcp` on the interface in the node spec instead".to_owned();
         if !self.left_out.contains(&said) {
             self.left_out.push(said);
         }
@@ -300,29 +296,29 @@ impl Parts {
             file;
         let path = format!("/{}", path.trim_start_matches('/'));
         if let Some(metadata) = metadata {
-            self.left_out.push(format!("{path}: {metadata} of the build; the file is empty"));
+            self.left_out.push(format!("{path}: build metadata ({metadata}) is not generated, so the file is empty"));
         }
-        // Recipes do not expand `~`: such a file would be missing without a word, and it is usually a key.
+        // Recipes do not expand `~`. An optional file would be skipped silently, and it is usually an SSH key.
         let in_home = source.as_ref().filter(|source| source.starts_with('~'));
         self.left_out.extend(
-            in_home.map(|source| format!("{path}: {source}; copy it beside the recipe, and name it there")),
+            in_home.map(|source| format!("{path}: copy {source} next to the recipe and update `source`")),
         );
         let optional = optional && in_home.is_none();
         let mut id = |id: &Value| match id {
             Value::Null => 0,
             id => id.as_u64().and_then(|id| id.try_into().ok()).unwrap_or_else(|| {
-                self.left_out.push(format!("{path}: its owner {id}"));
+                self.left_out.push(format!("{path}: owner {id} is not numeric, so root is used"));
                 0
             }),
         };
         let (uid, gid) = (id(&uid), id(&gid));
-        // A file without anything is an empty one.
+        // An entry with no contents, source or type is an empty file.
         let has_nothing = source.is_none() && symlink.is_none() && !directory;
         let contents = contents.or_else(|| has_nothing.then(String::new));
         File { path, contents, source, symlink, directory, mode, uid, gid, optional }
     }
 
-    /// The rule for the disk that LinuxKit formats when it is blank, and mounts.
+    /// Returns the disk rule that replaces LinuxKit's `format` and `mount` containers.
     fn disk(&mut self) -> Option<DiskRule> {
         let mount = self.mount.take();
         let (filesystem, label) = match (self.format.take(), &mount) {
@@ -346,7 +342,7 @@ impl Parts {
     }
 }
 
-/// The word behind an option.
+/// Returns the argument that follows the option `name`.
 fn option<'a>(words: &[&'a str], name: &str) -> Option<&'a str> {
     let at = words.iter().position(|word| word.trim_start_matches('-') == name.trim_start_matches('-'))?;
     words.get(at + 1).copied()
@@ -393,9 +389,9 @@ trust: {org: [linuxkit]}
         assert!(!recipe.contains("null") && !recipe.contains("false"), "{recipe}");
         let told = |what: &str| left_out.iter().any(|said| said.contains(what));
         for what in
-            ["linuxkit/kernel:6.6.13", "console=tty0", "redis:7-alpine", "containerd", "yaml of the build"]
+            ["linuxkit/kernel:6.6.13", "console=tty0", "redis:7-alpine", "containerd", "build metadata (yaml)"]
         {
-            assert!(told(what), "{what} is not told: {left_out:#?}");
+            assert!(told(what), "{what} was not reported: {left_out:#?}");
         }
         assert!(!told("sysctl"), "{left_out:#?}");
     }

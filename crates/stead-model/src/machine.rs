@@ -1,4 +1,5 @@
-//! The machine file: one machine without a cluster. The flags of `stead machine run` say the same, in the same words.
+//! The machine file, which describes a standalone machine. The flags of `stead machine run` use the same names and
+//! syntax.
 
 use crate::{
     cluster::BackendChoice,
@@ -18,128 +19,127 @@ use std::{
     str::FromStr,
 };
 
-/// Seconds a machine has for a clean shutdown unless told otherwise.
+/// The default timeout for a clean shutdown, in seconds.
 pub const GRACE_SECONDS: u32 = 30;
-/// The size of a file that keeps changes unless told otherwise.
+/// The default size of the file that stores a machine's changes.
 pub const KEEP_SIZE: Bytes = Bytes::gib(20);
-/// The least size of such a file: a filesystem with its journal, and some room.
+/// The minimum size of that file, which must hold a filesystem, its journal and some data.
 const LEAST_KEEP_SIZE: Bytes = Bytes::mib(128);
-/// The longest name of a network interface, bytes (IFNAMSIZ without its end).
+/// The maximum length of an interface name, in bytes (IFNAMSIZ without the terminating NUL).
 const LONGEST_INTERFACE: usize = 15;
-/// After an interface that leads to the machine's metadata, as Firecracker's users write it.
+/// The NIC suffix that enables access to the metadata service, in Firecracker's syntax.
 const METADATA_WORD: &str = "/allow-mmds";
-/// The least MTU that IPv4 works with.
+/// The minimum MTU for IPv4.
 const LEAST_MTU: u16 = 68;
-/// The first user id that systemd gives to services for as long as they run, and how many there are (UIDS-GIDS.md).
+/// The first UID and the size of systemd's range for dynamic service users (UIDS-GIDS.md).
 const DYNAMIC_USERS: (u32, u32) = (61_184, 4_336);
 
-/// A machine file. Relative paths in it are relative to its own folder.
+/// A machine file, which describes a standalone machine. Relative paths are resolved against the file's directory.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MachineFile {
-    /// Its name; made up when absent.
+    /// The machine's name. A name is generated if this is omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<NodeName>,
-    /// The image it boots. Either this, `container` or `kernel`.
+    /// The image to boot. Set exactly one of `image`, `container` and `kernel`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageName>,
-    /// The container image that it runs: the folder or tar of an OCI layout, or what `docker save` wrote.
+    /// A container image to run: an OCI layout (a directory or tar archive), or an archive from `docker save`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<OciBase>,
-    /// The one program that runs in an image, instead of a container's own. When it has ended, so has the machine.
+    /// A command to run in the image. For a container, it replaces the default command. The machine stops when the
+    /// command exits.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
-    /// The kernel it boots: an uncompressed one (vmlinux) or a bzImage.
+    /// A kernel to boot, as an uncompressed vmlinux or a bzImage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<PathBuf>,
-    /// The initrd of that kernel.
+    /// The initrd to boot with `kernel`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initrd: Option<PathBuf>,
-    /// Kernel arguments, after Stead's own. Without an initrd and `root=` here, the first disk is the root.
+    /// Kernel command-line arguments to append to Stead's own. If there is no initrd and no `root=`, the first disk is
+    /// the root filesystem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cmdline: Option<String>,
-    /// `auto` or a backend.
+    /// The backend that runs the machine, or `auto`.
     #[serde(default)]
     pub backend: BackendChoice,
-    /// CPUs: a number, or a share of those that may be used here.
+    /// The number of CPUs, or a percentage of the CPUs available on the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpus: Option<Cpus>,
-    /// Memory: an amount, or a share of what may be used here.
+    /// The memory size, or a percentage of the memory available on the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<Memory>,
-    /// Disks, in order: `PATH`, `PATH:ro`, `PATH:rw:bytes=10MiB/s:ops=500/s:async`.
+    /// Disks to attach, in order, such as `PATH`, `PATH:ro` or `PATH:rw:bytes=10MiB/s:ops=500/s:async`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<DiskWord>,
-    /// A file that keeps the changes of an image, made when missing. Without it they are in memory, and gone with the machine.
+    /// A file that stores changes to the image's filesystem. It is created if it does not exist. By default, changes
+    /// are kept in memory and lost when the machine stops.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<PathBuf>,
-    /// The size that such a file is made with. It takes only as much room as is used of it.
+    /// The size of a newly created `keep` file. The file is sparse, so it uses only the disk space that is needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_size: Option<Bytes>,
-    /// Interfaces, in order: `user`, `switch:PATH`, or the name of a tap; one `user` when absent. `:rx=10MiB/s` and `:tx=10MiB/s`
-    /// after one limit what it receives and sends, `:rx-ops=500/s` and `:tx-ops=500/s` its packets, `:mtu=1400` sets its MTU, and
-    /// `:address=10.0.0.1/24` the address that an image has there.
+    /// Network interfaces, in order: `user`, `switch:PATH` or a tap device name. Defaults to one `user` interface.
+    /// Append `:rx=10MiB/s` and `:tx=10MiB/s` to limit bandwidth, `:rx-ops=500/s` and `:tx-ops=500/s` to limit packets,
+    /// `:mtu=1400` to set the MTU, or `:address=10.0.0.1/24` to give an image a static address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nics: Option<Vec<NicWord>>,
-    /// Ports of this host that lead to the machine: `8080:80`. They need an interface `user`.
+    /// Host ports to forward to the machine, such as `8080:80`. Requires a `user` interface.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub publish: Vec<PublishWord>,
-    /// A file with a JSON object for the guest to read. May hold secrets: only its path is kept.
+    /// A JSON file to serve to the guest through the metadata service. It may contain secrets, because Stead stores
+    /// only its path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata: Option<PathBuf>,
-    /// Its source of random numbers: `none`, or how much it gives, such as `64KiB/s`; all that is asked for when absent.
+    /// The entropy device: `none` to disable it, or a rate limit such as `64KiB/s`. Defaults to unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rng: Option<RngWord>,
-    /// Memory that the host takes back for as long as the guest can do without it.
+    /// The amount of memory that a balloon device reclaims from the guest while the guest does not need it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balloon: Option<Bytes>,
-    /// A socket to be made, by which programs of this host reach the guest's vsock ports.
+    /// The path of a Unix socket to create, through which host processes can connect to the guest's vsock ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vsock: Option<PathBuf>,
-    /// What its console may print, such as `1MiB/s`; the rest is lost.
+    /// A rate limit for console output, such as `1MiB/s`. Excess output is dropped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console_rate: Option<ConsoleRate>,
-    /// The chipset that QEMU gives it; `q35` under KVM and `pc` by emulation when absent.
+    /// The QEMU machine type. Defaults to `q35` with KVM and `pc` with emulation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine_type: Option<MachineType>,
-    /// Whether it has a graphics card: `stead machine screenshot` shows what is on its screen.
+    /// Whether to add a graphics adapter. Use `stead machine screenshot` to see its display.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub screen: bool,
-    /// Locks the process that runs it into a directory, as a user of its own: `auto`, or `UID:GID`. Needs root.
+    /// Run the VMM in a chroot jail as an unprivileged user: `auto` or `UID:GID`. Requires root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jail: Option<JailWord>,
-    /// Seconds it has for a clean shutdown.
+    /// The timeout for a clean shutdown, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace: Option<u32>,
-    /// Whether it goes on from a saved start of its image, which is made when it is first needed, instead of starting its
-    /// kernel.
+    /// Whether to restore the machine from a boot snapshot instead of booting the kernel. The snapshot is created on
+    /// first use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fork: Option<bool>,
 }
 
 impl MachineFile {
-    /// Reads a machine file. [`Self::check`] is for when the flags have been added.
-    ///
-    /// # Errors
-    /// [`SpecError`] with line and key.
+    /// Parses a machine file. Call [`Self::check`] after merging in the command-line flags.
     pub fn from_yaml(file: &str, yaml: &str) -> Result<Self, SpecError> {
         text::from_yaml(file, yaml)
     }
 
-    /// The interfaces it gets.
+    /// Returns the machine's network interfaces, applying the default.
     pub fn nics(&self) -> Vec<NicWord> {
         self.nics.clone().unwrap_or_else(|| vec![NicWord::default()])
     }
 
-    /// The rules between keys. The error is the key, and what is wrong with it.
-    ///
-    /// # Errors
-    /// What no machine can be.
+    /// Validates the combination of keys. The error is a key and a message that continues a sentence starting with that
+    /// key.
     pub fn check(&self) -> Result<(), (&'static str, String)> {
         let nics = self.nics.as_ref().map_or(0, Vec::len);
         for (key, count) in [("disks", self.disks.len()), ("nics", nics), ("publish", self.publish.len())] {
             if count > MAX_ENTRIES {
-                return Err((key, format!("has {count} entries, which exceed the limit of {MAX_ENTRIES}")));
+                return Err((key, format!("has {count} entries, but the limit is {MAX_ENTRIES}")));
             }
         }
         let given = [self.image.is_some(), self.container.is_some(), self.kernel.is_some()];
@@ -148,33 +148,33 @@ impl MachineFile {
             0 => {
                 return Err((
                     "image",
-                    "is missing: a machine boots one, or a `container` or `kernel`".into(),
+                    "is missing; set one of `image`, `container` and `kernel`".into(),
                 ));
             }
             _ => {
                 return Err((
                     "image",
-                    "is not all: a machine boots an image, a `container` or a `kernel`".into(),
+                    "has a conflict: set only one of `image`, `container` and `kernel`".into(),
                 ));
             }
         }
         if self.kernel.is_none() && self.initrd.is_some() {
-            return Err(("initrd", "belongs to a kernel: an image has its own".into()));
+            return Err(("initrd", "requires `kernel`, because an image has its own initrd".into()));
         }
         if self.kernel.is_some() && (self.keep.is_some() || self.keep_size.is_some()) {
-            return Err(("keep", "belongs to an image: a kernel has the disks that it is given".into()));
+            return Err(("keep", "cannot be used with `kernel`; attach a disk to store data instead".into()));
         }
         if self.kernel.is_some() && self.fork == Some(true) {
-            return Err(("fork", "belongs to an image: only its node knows where to go on".into()));
+            return Err(("fork", "cannot be used with `kernel`, because only images support boot snapshots".into()));
         }
         if self.metadata.is_some() && self.fork == Some(true) {
             return Err((
                 "fork",
-                "does not go with `metadata`: those of one machine would be in the others' memory".into(),
+                "cannot be used with `metadata`, because one machine's metadata would be in the memory of the others".into(),
             ));
         }
         if self.kernel.is_some() && !self.command.is_empty() {
-            return Err(("command", "belongs to an image: a kernel starts what its `cmdline` says".into()));
+            return Err(("command", "cannot be used with `kernel`; use `cmdline` to choose what the kernel starts".into()));
         }
         if let Some(size) = self.keep_size.filter(|size| *size < LEAST_KEEP_SIZE || size.0 > 1 << 46) {
             return Err(("keep_size", format!("{size} is not between {LEAST_KEEP_SIZE} and 64TiB")));
@@ -183,34 +183,34 @@ impl MachineFile {
         if users == 0 && !self.publish.is_empty() {
             return Err((
                 "publish",
-                "needs an interface `user`: what is behind another is reached at its own address".into(),
+                "requires a `user` interface; on other interfaces, connect to the machine's own address".into(),
             ));
         }
         if users > 1 {
             return Err((
                 "nics",
-                "has `user` more than once: the machine would not know which way is out".into(),
+                "lists `user` more than once, which would make the default route ambiguous".into(),
             ));
         }
         for nic in self.nics().iter().filter(|nic| nic.address.is_some()) {
             if self.kernel.is_some() || nic.kind == NicKind::User {
                 let why = match nic.kind == NicKind::User {
-                    true => "an interface `user` has one already",
-                    false => "a kernel's system sets its own",
+                    true => "a `user` interface already has one",
+                    false => "a machine booted with `kernel` configures its own network",
                 };
-                return Err(("nics", format!("has an `address` that cannot be given: {why}")));
+                return Err(("nics", format!("cannot set `address`, because {why}")));
             }
         }
         for (at, one) in self.publish.iter().enumerate() {
             if self.publish[..at].iter().any(|other| other.listen == one.listen) {
-                return Err(("publish", format!("has {} twice", one.listen)));
+                return Err(("publish", format!("lists {} twice", one.listen)));
             }
         }
         Ok(())
     }
 }
 
-/// Why a word cannot be understood: a lowercase fragment.
+/// A syntax error in a value from a machine file or a flag. The message starts in lowercase.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct WordError(String);
@@ -221,13 +221,13 @@ impl WordError {
     }
 }
 
-/// What is written as one word, in files and on the command line.
+/// Implements serde and the JSON schema for a type that has the same string syntax in files and on the command line.
 macro_rules! word {
     ($ty:ident, $description:literal) => {
         impl Serialize for $ty {
             fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
                 let word = self.to_string();
-                // As people write it.
+                // Write plain numbers without quotes.
                 match word.parse::<u32>() {
                     Ok(number) if number.to_string() == word => s.serialize_u32(number),
                     _ => s.serialize_str(&word),
@@ -249,31 +249,35 @@ macro_rules! word {
         }
     };
 }
-word!(Cpus, "a number of CPUs such as 2, or a share of those that may be used here such as 50%");
+word!(Cpus, "a CPU count such as 2, or a percentage of the available CPUs such as 50%");
 word!(
     DiskWord,
-    "a file or block device: PATH, PATH:ro or PATH:rw; :bytes=10MiB/s and :ops=500/s after it limit it, :async does its work in the background, :backing lets a qcow2 file name others"
+    "a file or block device, as PATH, PATH:ro or PATH:rw; append :bytes=10MiB/s or :ops=500/s for a rate \
+     limit, :async for io_uring, or :backing to allow qcow2 backing files"
 );
 word!(
     NicWord,
-    "user, switch:PATH or the name of a tap; /allow-mmds after it leads to the metadata by this interface only, /02:00:00:00:00:01 sets the hardware address, then :rx=10MiB/s, :tx=10MiB/s, :rx-ops=500/s and :tx-ops=500/s limit it, :mtu=1400 sets its MTU, and :address=10.0.0.1/24 the address that an image has there"
+    "user, switch:PATH or a tap device name; append /allow-mmds to serve metadata on this interface only, \
+     /02:00:00:00:00:01 to set the MAC address, then :rx=10MiB/s, :tx=10MiB/s, :rx-ops=500/s or \
+     :tx-ops=500/s for a rate limit, :mtu=1400 to set the MTU, or :address=10.0.0.1/24 to give an image a \
+     static address"
 );
-word!(RngWord, "none, or bytes of random numbers in a time, such as 64KiB/s");
-word!(ConsoleRate, "bytes in a time, such as 1MiB/s");
-word!(JailWord, "auto, or UID:GID");
-word!(PublishWord, "[ADDRESS:]PORT:PORT_OF_THE_MACHINE[/udp]");
+word!(RngWord, "none, or a rate limit such as 64KiB/s");
+word!(ConsoleRate, "a rate limit such as 1MiB/s");
+word!(JailWord, "auto or UID:GID");
+word!(PublishWord, "[ADDRESS:]HOST_PORT:MACHINE_PORT[/udp]");
 
-/// CPUs of a machine.
+/// A machine's CPU allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cpus {
-    /// That many.
     Number(u32),
-    /// 1 to 100 per cent of those that may be used here.
+    /// From 1 to 100 percent of the available CPUs.
     Percent(u8),
 }
 
 impl Cpus {
-    /// How many that is where `usable` may be used. A share is rounded to the nearest whole one, and is at least one.
+    /// Returns the CPU count for a host with `usable` CPUs. A percentage is rounded to the nearest count, with a
+    /// minimum of one.
     pub fn of(self, usable: u32) -> u32 {
         match self {
             Self::Number(n) => n,
@@ -284,7 +288,7 @@ impl Cpus {
 impl FromStr for Cpus {
     type Err = WordError;
     fn from_str(s: &str) -> Result<Self, WordError> {
-        let bad = || WordError(format!("{:?} is neither a number of CPUs from 1 on nor 1% to 100%", cut(s)));
+        let bad = || WordError(format!("invalid CPU count {:?}; expected a positive number, or a percentage from 1% to 100%", cut(s)));
         match s.strip_suffix('%') {
             Some(percent) => match percent.trim_end().parse() {
                 Ok(p @ 1..=100) => Ok(Self::Percent(p)),
@@ -303,10 +307,10 @@ impl fmt::Display for Cpus {
     }
 }
 
-/// Options of a word: name and value.
+/// The options of a value, as name-value pairs.
 type Options<'a> = Vec<(&'a str, &'a str)>;
 
-/// Takes the options off the end of a word, each after a colon. The answer is the rest, and the options as they were written.
+/// Splits the trailing colon-separated options from a value. Returns the remainder and the options.
 fn options<'a>(word: &'a str, known: &[&str]) -> Result<(&'a str, Options<'a>), WordError> {
     let (mut rest, mut found) = (word, Vec::new());
     while let Some((before, option)) = rest.rsplit_once(':') {
@@ -314,12 +318,12 @@ fn options<'a>(word: &'a str, known: &[&str]) -> Result<(&'a str, Options<'a>), 
         let looks_like_one = option.contains('=') && key.bytes().all(|b| b.is_ascii_lowercase() || b == b'-');
         match known.contains(&key) {
             true if found.iter().any(|(other, _)| *other == key) => {
-                return Err(WordError(format!("{:?} has {key} twice", cut(word))));
+                return Err(WordError(format!("{:?} sets option {key} twice", cut(word))));
             }
             true => found.push((key, value)),
             false if looks_like_one => {
                 return Err(WordError(format!(
-                    "{:?} has an unknown option {key:?}; known are {}",
+                    "{:?} has an unknown option {key:?}, expected one of {}",
                     cut(word),
                     known.join(", ")
                 )));
@@ -331,18 +335,16 @@ fn options<'a>(word: &'a str, known: &[&str]) -> Result<(&'a str, Options<'a>), 
     Ok((rest, found))
 }
 
-/// A disk: a file or a block device.
+/// A disk argument, which names a file or block device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DiskWord {
-    /// Where it is.
     pub path: PathBuf,
-    /// Whether the machine may only read it.
     pub read_only: bool,
-    /// What may pass.
+    /// The I/O rate limits.
     pub limits: Limits,
-    /// Whether its work is done in the background, by io_uring.
+    /// Whether to use asynchronous I/O through io_uring.
     pub is_async: bool,
-    /// Whether the file may name other files of the host, below it or instead of it, as those in QEMU's own format can.
+    /// Whether the image may reference other host files, such as qcow2 backing files or external data files.
     pub has_backing: bool,
 }
 impl FromStr for DiskWord {
@@ -355,7 +357,7 @@ impl FromStr for DiskWord {
             _ => (place, false),
         };
         if path.is_empty() || path.contains('\0') {
-            return Err(WordError(format!("{:?} names no disk; write PATH, PATH:ro or PATH:rw", cut(s))));
+            return Err(WordError(format!("disk {:?} has no path; expected PATH, PATH:ro or PATH:rw", cut(s))));
         }
         let mut disk = Self { path: path.into(), read_only, ..Self::default() };
         for (key, value) in options {
@@ -363,7 +365,7 @@ impl FromStr for DiskWord {
                 "bytes" => disk.limits.bytes = Some(Rate::parse(value, Counted::Bytes)?),
                 "ops" => disk.limits.ops = Some(Rate::parse(value, Counted::Operations)?),
                 _ if !value.is_empty() => {
-                    return Err(WordError(format!("{:?}: {key} takes no value", cut(s))));
+                    return Err(WordError(format!("option {key} in {:?} takes no value", cut(s))));
                 }
                 "async" => disk.is_async = true,
                 _ => disk.has_backing = true,
@@ -374,7 +376,7 @@ impl FromStr for DiskWord {
 }
 impl fmt::Display for DiskWord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Always with its mode: a path may end as one does, or as an option.
+        // Always write the mode, because a path can end in text that looks like a mode or an option.
         write!(f, "{}:{}", self.path.display(), if self.read_only { "ro" } else { "rw" })?;
         write_limits(f, ["bytes", "ops"], self.limits)?;
         f.write_str(if self.is_async { ":async" } else { "" })?;
@@ -392,41 +394,40 @@ fn write_limits(f: &mut fmt::Formatter<'_>, keys: [&str; 2], limits: Limits) -> 
     Ok(())
 }
 
-/// An interface, and what it is plugged into.
+/// A network interface argument.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NicWord {
-    /// What it is plugged into.
     pub kind: NicKind,
-    /// Its hardware address; computed when absent.
+    /// The MAC address. One is generated if this is `None`.
     pub mac: Option<MacAddress>,
-    /// Its MTU; what the guest takes when absent.
+    /// The MTU. The guest uses its own default if this is `None`.
     pub mtu: Option<u16>,
-    /// What the machine may receive.
+    /// Rate limits for traffic to the machine.
     pub rx: Limits,
-    /// What the machine may send.
+    /// Rate limits for traffic from the machine.
     pub tx: Limits,
-    /// Whether it leads to the machine's metadata. If none says so, all do that can.
+    /// Whether this interface can reach the metadata service. If no interface sets this, all capable interfaces can.
     pub has_metadata: bool,
-    /// The address that an image's node gives it, with the length of its network's prefix; it asks for one by DHCP when absent.
+    /// A static address for an image's node. The node uses DHCP if this is `None`.
     pub address: Option<Ipv4Net>,
 }
 
-/// What an interface is plugged into.
+/// What a network interface is connected to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum NicKind {
-    /// A network of its own with a way out, by passt. Needs no root.
+    /// A private user-mode network with outbound access, provided by passt. It does not require root.
     #[default]
     User,
-    /// A switch's socket.
+    /// A Stead switch, identified by its socket path.
     Switch(PathBuf),
-    /// A tap of this host.
+    /// A tap device on the host.
     Tap(String),
 }
 impl FromStr for NicWord {
     type Err = WordError;
     fn from_str(s: &str) -> Result<Self, WordError> {
         let bad = |why: &str| {
-            WordError(format!("{:?} {why}; write user, switch:PATH or the name of a tap", cut(s)))
+            WordError(format!("network interface {:?} {why}; expected user, switch:PATH or a tap device name", cut(s)))
         };
         let (place, options) = options(s, &["rx", "tx", "rx-ops", "tx-ops", "mtu", "address"])?;
         let (plug, mac) = match place.rsplit_once('/').map(|(plug, mac)| (plug, mac.parse())) {
@@ -436,15 +437,15 @@ impl FromStr for NicWord {
         let (plug, has_metadata) =
             plug.strip_suffix(METADATA_WORD).map_or((plug, false), |plug| (plug, true));
         let kind = match plug.strip_prefix("switch:") {
-            Some("") => return Err(bad("names no socket")),
+            Some("") => return Err(bad("has no socket path")),
             Some(path) => NicKind::Switch(path.into()),
             None if plug == "user" => NicKind::User,
-            None if plug.contains('/') => return Err(bad("has no hardware address after its /")),
+            None if plug.contains('/') => return Err(bad("has no valid MAC address after the /")),
             None if plug.is_empty()
                 || plug.len() > LONGEST_INTERFACE
                 || plug.contains(char::is_whitespace) =>
             {
-                return Err(bad("is no interface"));
+                return Err(bad("is not a valid interface name"));
             }
             None => NicKind::Tap(plug.to_owned()),
         };
@@ -458,13 +459,13 @@ impl FromStr for NicWord {
                 "address" => {
                     let address = value.parse::<Ipv4Net>().ok().filter(|net| net.prefix_len() > 0);
                     nic.address = Some(address.ok_or_else(|| {
-                        WordError(format!("{:?} is no address with a prefix, as 10.0.0.1/24", cut(value)))
+                        WordError(format!("invalid address {:?}; expected an IPv4 address with a prefix length, such as 10.0.0.1/24", cut(value)))
                     })?);
                 }
                 _ => {
                     let mtu = value.parse().ok().filter(|mtu| *mtu >= LEAST_MTU);
                     nic.mtu = Some(mtu.ok_or_else(|| {
-                        WordError(format!("{:?} is no MTU from {LEAST_MTU} to {}", cut(value), u16::MAX))
+                        WordError(format!("invalid MTU {:?}; expected a number from {LEAST_MTU} to {}", cut(value), u16::MAX))
                     })?);
                 }
             }
@@ -488,13 +489,13 @@ impl fmt::Display for NicWord {
     }
 }
 
-/// A chipset of QEMU's, by QEMU's name for it.
+/// A QEMU machine type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum MachineType {
-    /// i440FX, with PCI. An emulated kernel starts sooner on it.
+    /// The i440FX chipset, with PCI. It boots faster under emulation.
     Pc,
-    /// Q35, with PCI Express.
+    /// The Q35 chipset, with PCI Express.
     Q35,
 }
 impl FromStr for MachineType {
@@ -515,12 +516,12 @@ impl fmt::Display for MachineType {
     }
 }
 
-/// A source of random numbers.
+/// The setting for a machine's entropy device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RngWord {
-    /// There is none.
+    /// The machine has no entropy device.
     None,
-    /// It gives so many bytes.
+    /// The entropy device has a rate limit.
     Limited(Rate),
 }
 impl FromStr for RngWord {
@@ -542,7 +543,7 @@ impl fmt::Display for RngWord {
     }
 }
 
-/// What a console may print.
+/// A rate limit for console output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConsoleRate(pub Rate);
 impl FromStr for ConsoleRate {
@@ -557,28 +558,25 @@ impl fmt::Display for ConsoleRate {
     }
 }
 
-/// Whose process runs a machine that is locked in.
+/// The user that runs a jailed VMM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JailWord {
-    /// A user that nobody else is, made of the machine's name.
+    /// A dedicated user ID derived from the machine's name.
     Auto,
-    /// This user and group.
+    /// An explicit user and group.
     User {
-        /// User.
         uid: u32,
-        /// Group.
         gid: u32,
     },
 }
 
 impl JailWord {
-    /// User and group of a machine of this name. Made-up ones are among those that systemd keeps for services without a user of their
-    /// own (`DynamicUser=`).
+    /// Returns the UID and GID for the named machine. Derived IDs lie in systemd's `DynamicUser=` range.
     pub fn owner(self, machine: &str) -> (u32, u32) {
         match self {
             Self::User { uid, gid } => (uid, gid),
             Self::Auto => {
-                // FNV-1a: what counts is that it never changes.
+                // FNV-1a, chosen because the hash must be stable across releases.
                 let mix = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
                 let id = DYNAMIC_USERS.0 + machine.bytes().fold(0x811c_9dc5, mix) % DYNAMIC_USERS.1;
                 (id, id)
@@ -592,11 +590,11 @@ impl FromStr for JailWord {
         if s.eq_ignore_ascii_case("auto") {
             return Ok(Self::Auto);
         }
-        // Root would need no jail to be anywhere, and the highest number means no change.
+        // Reject root, which could escape the jail, and u32::MAX, which chown(2) treats as "unchanged".
         let id = |text: &str| text.parse().ok().filter(|id| (1..u32::MAX).contains(id));
         let ids = s.split_once(':').and_then(|(uid, gid)| Some((id(uid)?, id(gid)?)));
         let (uid, gid) = ids.ok_or_else(|| {
-            WordError(format!("{:?} is neither auto nor UID:GID, two numbers from 1 on", cut(s)))
+            WordError(format!("invalid jail user {:?}; expected auto or UID:GID, with nonzero IDs", cut(s)))
         })?;
         Ok(Self::User { uid, gid })
     }
@@ -610,14 +608,13 @@ impl fmt::Display for JailWord {
     }
 }
 
-/// A port of this host that leads to the machine.
+/// A host port that is forwarded to the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PublishWord {
-    /// Where this host listens; on the loopback unless an address is given.
+    /// The address to listen on. Defaults to the loopback address.
     pub listen: SocketAddr,
-    /// The machine's port.
+    /// The target port on the machine.
     pub port: u16,
-    /// UDP instead of TCP.
     pub udp: bool,
 }
 impl FromStr for PublishWord {
@@ -625,7 +622,7 @@ impl FromStr for PublishWord {
     fn from_str(s: &str) -> Result<Self, WordError> {
         let bad = || {
             WordError(format!(
-                "{:?} is no published port; write [ADDRESS:]PORT:PORT_OF_THE_MACHINE[/udp]",
+                "invalid port forward {:?}; expected [ADDRESS:]HOST_PORT:MACHINE_PORT[/udp]",
                 cut(s)
             ))
         };
@@ -652,7 +649,7 @@ impl fmt::Display for PublishWord {
     }
 }
 
-/// As much of a word as an error quotes.
+/// Truncates a value for use in an error message.
 fn cut(word: &str) -> String {
     word.chars().take(80).collect()
 }
@@ -685,7 +682,7 @@ mod tests {
         let limited: DiskWord = "a.img:ro:bytes=1MiB/s:ops=5/s:async".parse().unwrap();
         assert_eq!(limited.to_string(), "a.img:ro:bytes=1MiB/s:ops=5/s:async");
         assert!(limited.is_async && limited.read_only && limited.limits.ops.unwrap().amount == 5);
-        // A path that looks as if it had options is one with its mode.
+        // An explicit mode keeps option-like text in the path.
         assert_eq!(disk("a:bytes=1:rw"), Ok(("a:bytes=1".into(), false)));
         for bad in ["a.img:byte=1", "a.img:bytes=x", "a.img:bytes=1:bytes=2", "a.img:async=1", "a.img:bytes"]
         {

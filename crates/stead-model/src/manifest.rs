@@ -1,4 +1,4 @@
-//! The image manifest: what a build put into the store.
+//! The image manifest, which lists the artifacts that a build added to the store.
 
 use crate::format::{Format, Stored};
 use crate::{cluster::EngineKind, names::ImageName, recipe::RecipeKind, sizes::Bytes};
@@ -6,13 +6,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};
 
-/// A SHA-256 digest, written `sha256:` and 64 hexadecimal digits.
+/// A SHA-256 digest, written as `sha256:` followed by 64 hexadecimal digits.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
 #[schemars(transparent)]
 pub struct Digest(String);
 
 impl Digest {
-    /// From the 32 raw bytes.
     pub fn from_bytes(bytes: &[u8; 32]) -> Self {
         use fmt::Write;
         let mut s = String::with_capacity(71);
@@ -22,24 +21,24 @@ impl Digest {
         }
         Self(s)
     }
-    /// The 64 hexadecimal digits without the prefix: a safe file name.
+    /// Returns the 64 hexadecimal digits without the prefix. The result is safe to use as a file name.
     pub fn hex(&self) -> &str {
         &self.0[7..]
     }
-    /// Its first bytes.
+    /// Returns the first 16 bytes of the digest.
     pub fn beginning(&self) -> [u8; 16] {
         let byte = |at: usize| u8::from_str_radix(&self.hex()[2 * at..2 * at + 2], 16).unwrap_or_default();
         std::array::from_fn(byte)
     }
-    /// That of a blob of the image store, by the file's name; `None` for any other file.
+    /// Returns the digest of a blob in the image store from its file name, or `None` if the file is not a blob.
     pub fn of_blob(path: &Path) -> Option<Self> {
         format!("sha256:{}", path.file_name()?.to_str()?).parse().ok()
     }
-    /// The first 12 digits, for people.
+    /// Returns the first 12 digits, for display.
     pub fn short(&self) -> &str {
         &self.0[7..19]
     }
-    /// The whole, with its prefix.
+    /// Returns the full digest, including the `sha256:` prefix.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -52,7 +51,7 @@ impl FromStr for Digest {
                 Ok(Self(s.to_owned()))
             }
             _ => Err(format!(
-                "digest {:?} is not sha256: and 64 hexadecimal digits",
+                "invalid digest {:?}; expected sha256: followed by 64 hexadecimal digits",
                 s.chars().take(80).collect::<String>()
             )),
         }
@@ -79,105 +78,106 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// One stored file, named by its content.
+/// A content-addressed file in the image store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Artifact {
-    /// Digest of the file's bytes; the file is `blobs/sha256/<hex>` in the store.
+    /// The digest of the file's contents. The file is stored as `blobs/sha256/<hex>`.
     pub digest: Digest,
-    /// Its size.
+    /// The file size.
     pub size: Bytes,
 }
 
-/// One root layer: a squashfs, mounted read-only; later layers lie over earlier ones.
+/// A read-only squashfs layer of the root filesystem. Later layers override earlier ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Layer {
-    /// What it came from: `base`, `kernel`, `files`, or `overlay:<name>`.
+    /// The layer's origin: `base`, `kernel`, `files` or `overlay:<name>`.
     pub name: String,
     /// The squashfs file.
     #[serde(flatten)]
     pub artifact: FlatArtifact,
-    /// Hash of everything the layer was made from: the cache key of the build.
+    /// A hash of all the layer's inputs, used as the build cache key.
     pub inputs: Digest,
 }
 
-/// [`Artifact`] without `deny_unknown_fields`, so that it can be flattened.
+/// An [`Artifact`] without `deny_unknown_fields`, so that it can be flattened into another object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FlatArtifact {
-    /// Digest of the file's bytes.
+    /// The digest of the file's contents.
     pub digest: Digest,
-    /// Its size.
+    /// The file size.
     pub size: Bytes,
 }
 
-/// What boots a node image.
+/// The artifacts that boot a node image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Boot {
-    /// Kernel release as in `/lib/modules/<release>`; absent when the recipe has no kernel (namespace machines only).
+    /// The kernel release, as in `/lib/modules/<release>`. Absent if the image has no kernel and can run only in a
+    /// namespace.
     pub kernel_release: Option<String>,
-    /// Uncompressed ELF kernel with the PVH note: QEMU and Firecracker boot it directly.
+    /// The uncompressed ELF kernel with a PVH note, which QEMU and Firecracker boot directly.
     pub vmlinux: Option<Artifact>,
     /// The distribution's compressed kernel, for boot loaders.
     pub bzimage: Option<Artifact>,
-    /// Plain (uncompressed) newc cpio holding `/init` (= stead-node), modules and `modules.order.stead`.
+    /// An uncompressed newc cpio archive with `/init` (stead-node), kernel modules and `modules.order.stead`.
     pub initrd: Option<Artifact>,
-    /// The static `stead-node` by itself, for namespace machines.
+    /// The static `stead-node` binary, for the namespace backend.
     pub stead_node: Artifact,
 }
 
-/// What a system-container image consists of.
+/// The artifacts of an Incus or LXD system container image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InstanceImage {
-    /// `metadata.tar.xz`-style tar with `metadata.yaml` and `templates/` (split form).
+    /// For a split image, the tar archive with `metadata.yaml` and `templates/`.
     pub metadata: Artifact,
-    /// The root filesystem as squashfs (split form).
+    /// For a split image, the root filesystem as a squashfs.
     pub rootfs: Artifact,
-    /// One tar with metadata and `rootfs/` (unified form), when asked for.
+    /// The unified image, a single tar archive with the metadata and `rootfs/`. Present only if the recipe requests it.
     pub unified: Option<Artifact>,
 }
 
-/// What an image for application containers consists of.
+/// The artifacts of an OCI container image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ContainerImage {
-    /// The tar of an OCI layout, which `docker load` reads, too.
+    /// A tar archive of the OCI layout, which `docker load` also accepts.
     pub archive: Artifact,
-    /// Digest of the image's manifest in it, by which runtimes and registries know the image.
+    /// The digest of the OCI manifest, which identifies the image in runtimes and registries.
     pub manifest: Digest,
-    /// Its names.
+    /// The image's references.
     pub names: Vec<String>,
 }
 
-/// The result of a build: immutable, itself stored by digest.
+/// The immutable result of an image build. The manifest is itself stored by digest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Manifest {
-    /// Version of this format: 1.
+    /// The format version, currently 1.
     pub schema: u32,
-    /// The recipe's name.
+    /// The name of the recipe.
     pub name: ImageName,
-    /// Node, instance or container.
+    /// The type of image: node, instance or container.
     pub kind: RecipeKind,
-    /// Debian's word for the architecture, e.g. `amd64`.
+    /// The Debian architecture name, such as `amd64`.
     pub architecture: String,
-    /// Hash of the recipe as understood (not of its text), with its overlays' and sources' contents.
+    /// A hash of the parsed recipe and the contents of its overlays and sources. Formatting changes do not affect it.
     pub recipe: Digest,
-    /// The engine it carries.
+    /// The engine that the image contains.
     #[serde(default)]
     pub engine: EngineKind,
-    /// Root layers, lowest first. Only node images have some.
+    /// The root filesystem layers, lowest first. Only node images have layers.
     pub layers: Vec<Layer>,
-    /// What boots it. Only node images have it.
+    /// The boot artifacts. Present only for node images.
     pub boot: Option<Boot>,
-    /// The instance image, if it is one.
+    /// The system container artifacts. Present only for instance images.
     pub instance: Option<InstanceImage>,
-    /// The container image, if it is one.
+    /// The OCI artifacts. Present only for container images.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<ContainerImage>,
-    /// Installed packages and the Go modules of programs, with their versions.
+    /// The versions of the installed packages and of the Go modules that programs were built from.
     pub packages: BTreeMap<String, String>,
 }
 
@@ -186,7 +186,7 @@ impl Stored for Manifest {
 }
 
 impl Manifest {
-    /// The version of the engine it carries, as the engine says it itself: that of its package, without the distribution's part.
+    /// Returns the upstream version of the image's engine, without the Debian epoch and revision.
     pub fn engine_version(&self) -> Option<&str> {
         let mut names = self.engine.facts()?.packages.iter();
         let version = names.find_map(|name| self.packages.get(*name))?.as_str();

@@ -1,6 +1,6 @@
-//! Bare machines: what the builder of their disks, their boot loader, their node and `stead serve` agree on.
+//! Formats shared by the bare-metal disk builder, the boot loader, the node and `stead serve`.
 //!
-//! `docs/metal.md` has the layout of a disk. Everything here is a value or a pure function of one.
+//! `docs/metal.md` describes the disk layout. This module contains only values and pure functions.
 
 pub mod check;
 pub mod cmdline;
@@ -18,18 +18,15 @@ use std::{
     str::FromStr,
 };
 
-/// One of the two places for an image on a disk: one runs, the other one takes the next image.
+/// One of a disk's two A/B image slots. One slot is running while the other receives the next image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Slot {
-    /// The first.
     A,
-    /// The second.
     B,
 }
 
 impl Slot {
-    /// The other one.
     #[must_use]
     pub fn other(self) -> Self {
         match self {
@@ -37,7 +34,6 @@ impl Slot {
             Self::B => Self::A,
         }
     }
-    /// Its partition.
     pub fn part(self) -> Part {
         match self {
             Self::A => Part::A,
@@ -66,32 +62,32 @@ impl FromStr for Slot {
     }
 }
 
-/// The partitions of a disk, in their order.
+/// The partitions of a node's disk, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Part {
-    /// GRUB for a BIOS.
+    /// The BIOS boot partition, which holds GRUB.
     Bios,
-    /// GRUB and its configuration: the EFI system partition.
+    /// The EFI system partition, which holds GRUB and its configuration.
     Esp,
-    /// Which slot boots: a [`Choice`] in a file of a filesystem of its own.
+    /// A small filesystem that holds the [`BootChoice`].
     State,
-    /// The node's spec, as on a virtual machine's spec drive.
+    /// The node spec, in the same format as a VM's spec drive.
     Spec,
-    /// A [`Slot`].
+    /// Image slot A.
     A,
-    /// The other one.
+    /// Image slot B.
     B,
-    /// What the node keeps. Made by the node, in the room after the others.
+    /// The node's persistent data. The node creates this partition in the remaining space.
     Data,
 }
 
 impl Part {
-    /// Its number in the partition table, from 1.
+    /// Returns the partition number, starting at 1.
     pub fn number(self) -> u32 {
         self as u32 + 1
     }
-    /// Its name in the partition table.
+    /// Returns the GPT partition name.
     pub fn label(self) -> &'static str {
         match self {
             Self::Bios => "stead-bios",
@@ -105,41 +101,39 @@ impl Part {
     }
 }
 
-/// Where a bare machine finds its image.
+/// Where a bare-metal node finds its image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Carrier {
-    /// On the disk with this identifier: the 32 hexadecimal digits of [`Disk`](Self::Disk) are its bytes in the partition table.
+    /// In a slot on an installed disk.
     Disk {
-        /// The slot that the boot loader chose.
+        /// The slot that the boot loader selected.
         slot: Slot,
-        /// The disk.
+        /// The disk's GPT GUID, as 32 hexadecimal digits in on-disk byte order.
         id: String,
     },
-    /// On the only medium that has one: a CD, or a USB stick with the same bytes.
+    /// On the only removable medium that has an image: a CD, or a USB stick written from the same ISO.
     Medium,
-    /// In the initrd: it came over the network.
+    /// In the initrd, after a network boot.
     Memory,
 }
 
 impl Carrier {
-    /// Argument of the kernel that says it.
+    /// The kernel argument that specifies the location.
     const ARGUMENT: &str = "stead.image=";
 
-    /// That argument.
+    /// Formats the location as a kernel argument.
     pub fn argument(&self) -> String {
         format!("{}{self}", Self::ARGUMENT)
     }
 
-    /// What a kernel's command line says; `None` on virtual machines, whose image is on drives.
-    ///
-    /// # Errors
-    /// It says something else: a fragment.
+    /// Reads the location from a kernel command line. Returns `None` on virtual machines, which have no such argument,
+    /// and an error message if the argument is malformed.
     pub fn of(command_line: &str) -> Option<Result<Self, String>> {
         let mut words = command_line.split_ascii_whitespace();
         let word = words.find_map(|word| word.strip_prefix(Self::ARGUMENT))?;
         Some(
             Self::parse(word)
-                .ok_or_else(|| format!("{}{word:?} does not say where an image is", Self::ARGUMENT)),
+                .ok_or_else(|| format!("{}{word:?} is not a valid image location", Self::ARGUMENT)),
         )
     }
 
@@ -165,33 +159,30 @@ impl fmt::Display for Carrier {
     }
 }
 
-/// What is in a slot, on a medium or in the initrd: the file [`Contents::FILE`] beside `kernel`, `initrd`, `boot.cfg` and the layers,
-/// which are called as the drives of virtual machines are ([`crate::node::VmBoot::layer_serial`]).
+/// Describes the image in a slot, on a medium or in an initrd.
+///
+/// It is stored as [`Self::FILE`] next to `kernel`, `initrd`, `boot.cfg` and the layers. The layers are named like VM
+/// drives ([`crate::node::VmBoot::layer_serial`]).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Contents {
-    /// Version of this format: 1.
+    /// The format version, currently 1.
     pub schema: u32,
-    /// The image's name.
     pub name: ImageName,
-    /// Digest of its manifest.
+    /// The digest of the image manifest.
     pub image: Digest,
-    /// How many layers there are.
+    /// The number of layers.
     pub layers: u32,
 }
 
 impl Contents {
-    /// Its name.
     pub const FILE: &str = "image.json";
-    /// The folder on a medium that everything is in.
+    /// The directory on a medium that contains the image files.
     pub const FOLDER: &str = "stead";
-    /// Name of a node's spec beside it, on a medium and in the initrd: a tar with `node.json`.
+    /// The name of the tar archive with `node.json`, next to this file on a medium or in the initrd.
     pub const SPEC: &str = "spec.tar";
 
-    /// Reads it.
-    ///
-    /// # Errors
-    /// It is invalid, has no layers, or was written by a newer Stead.
+    /// Parses the file. Fails if it is invalid, lists no layers or was written by a newer release.
     pub fn from_json(json: &str) -> Result<Self, FormatError> {
         let contents: Self = format::decode(json.as_bytes())?;
         if contents.layers == 0 {
@@ -202,33 +193,34 @@ impl Contents {
 }
 
 impl Stored for Contents {
-    const FORMAT: Format = Format::with_field("description of a bare-metal image");
+    const FORMAT: Format = Format::with_field("bare-metal image description");
 }
 
-/// Which slot boots. It is an environment block of GRUB's: GRUB reads it, and takes back `once` before it tries that slot.
+/// Selects the slot to boot. It is stored as a GRUB environment block, and GRUB clears `once` before it tries that
+/// slot.
 ///
-/// | state | boots next |
+/// | State | Next boot |
 /// |---|---|
 /// | `good: a` | a |
-/// | `good: a, once: b` | b, and then a again, unless b has become `good` |
+/// | `good: a, once: b` | b; after that a again, unless b has been marked `good` |
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Choice {
-    /// The slot that was well last.
+    /// The last slot that was marked good.
     pub good: Slot,
-    /// The slot that is tried at the next boot, once.
+    /// The slot to try on the next boot only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub once: Option<Slot>,
 }
 
 impl Choice {
-    /// Size of the block, in bytes: GRUB's own tools make no other.
+    /// The block size in bytes. GRUB's tools always use this size.
     pub const BYTES: usize = 1024;
-    /// Name of the file that is the block.
+    /// The name of the file that holds the block.
     pub const FILE: &str = "state";
-    /// Beginning of every block (`grub/lib/envblk.h`).
+    /// The signature at the start of every block (`grub/lib/envblk.h`).
     const SIGNATURE: &str = "# GRUB Environment Block\n";
 
-    /// The block.
+    /// Serializes the choice as a GRUB environment block.
     pub fn to_block(self) -> [u8; Self::BYTES] {
         let mut text = format!("{}good={}\n", Self::SIGNATURE, self.good);
         let once = self.once.map(|slot| slot.to_string()).unwrap_or_default();
@@ -238,7 +230,7 @@ impl Choice {
         block
     }
 
-    /// Reads a block. `None` if it is another one, or does not name a good slot.
+    /// Parses a GRUB environment block. Returns `None` if the block is invalid or has no `good` slot.
     pub fn from_block(block: &[u8]) -> Option<Self> {
         let text = block.get(..Self::BYTES)?.strip_prefix(Self::SIGNATURE.as_bytes())?;
         let value = |name: &str| {
@@ -249,68 +241,65 @@ impl Choice {
         Some(Self { good: slot("good")?, once: slot("once") })
     }
 
-    /// Where the block is in the filesystem that holds it: at the beginning of a sector.
+    /// Returns the offset of the block in a filesystem image. The block always starts at a sector boundary.
     pub fn find(filesystem: &[u8]) -> Option<usize> {
         (0..filesystem.len())
             .step_by(512)
             .find(|at| filesystem[*at..].starts_with(Self::SIGNATURE.as_bytes()))
     }
 
-    /// After a new image was written to the slot that does not run.
+    /// Schedules one trial boot of the inactive slot, after a new image has been written to it.
     ///
     /// # Errors
-    /// The running slot is itself being tried: a fragment.
+    /// Fails if the running slot is itself on trial.
     pub fn try_other(self, running: Slot) -> Result<Self, &'static str> {
         match self.good == running {
             true => Ok(Self { good: running, once: Some(running.other()) }),
-            false => Err("the image that runs is being tried itself: wait until the node is well"),
+            false => Err("the running image is still being tried and is not marked good yet; wait until the node is healthy"),
         }
     }
 
-    /// Once the running slot is well.
+    /// Returns the choice that marks the running slot as good.
     #[must_use]
     pub fn settle(running: Slot) -> Self {
         Self { good: running, once: None }
     }
 }
 
-/// What a node on a disk says about its slots.
+/// The A/B slot status that an installed node reports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotStatus {
-    /// The slot that runs.
     pub running: Slot,
-    /// The choice as it is on the disk.
+    /// The boot choice that is stored on the disk.
     pub choice: Choice,
-    /// What the running slot has, if the node could read it.
+    /// The image in the running slot, if the node could read its description.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contents: Option<Contents>,
 }
 
 impl SlotStatus {
-    /// Whether the running slot is only being tried.
+    /// Returns whether the running slot is on trial and not yet marked good.
     pub fn is_trial(&self) -> bool {
         self.choice.good != self.running
     }
 }
 
-/// The address by which the firmware loaded the node, so that the node can ask for its spec.
+/// The DHCP lease that the firmware used for a network boot. The node reuses it to fetch its spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
-    /// The interface.
+    /// The MAC address of the boot interface.
     pub mac: MacAddress,
-    /// Its address.
     pub address: IpNet,
-    /// The way to other networks, if there is one.
     pub gateway: Option<IpAddr>,
 }
 
 impl Lease {
-    /// Argument of the kernel that says it.
+    /// The kernel argument that carries the lease.
     const ARGUMENT: &str = "stead.lease=";
-    /// That argument in a script of iPXE's, which fills in what it knows.
+    /// The kernel argument for an iPXE script, with variables that iPXE expands.
     pub const FOR_IPXE: &str = "stead.lease=${mac},${ip},${netmask},${gateway}";
 
-    /// What a kernel's command line says, if it does.
+    /// Reads the lease from a kernel command line.
     pub fn of(command_line: &str) -> Option<Self> {
         let mut words = command_line.split_ascii_whitespace();
         let word = words.find_map(|word| word.strip_prefix(Self::ARGUMENT))?;
@@ -323,32 +312,34 @@ impl Lease {
     }
 }
 
-/// What a machine needs to ask for its spec: the file [`Ticket::FILE`] in the initrd that it got over the network.
+/// The credentials that a network-booted machine uses to fetch its spec. They are stored as [`Ticket::FILE`] in its
+/// initrd.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ticket {
-    /// Where to ask, by HTTPS.
+    /// The address of the HTTPS server.
     pub server: SocketAddr,
-    /// The authority that signed the server's certificate, PEM.
+    /// The CA that signed the server's certificate.
     pub ca_pem: String,
-    /// The server's time, in seconds since 1970: a new machine's clock may be wrong.
+    /// The server's Unix time, because a new machine's clock may be wrong.
     pub time_s: u64,
-    /// Whose spec it is.
+    /// The MAC address that identifies the machine.
     pub mac: MacAddress,
-    /// Digest of the spec. Who kept that one does not ask.
+    /// The digest of the spec. A node that already has this spec does not fetch it again.
     pub spec: Digest,
-    /// Works once. A secret.
+    /// The secret one-time token.
     pub token: String,
 }
 
 impl Ticket {
-    /// Its name in the initrd.
+    /// The file name in the initrd.
     pub const FILE: &str = "ticket.json";
-    /// Name in the server's certificate.
+    /// The name in the server's certificate.
     pub const SERVER: &str = "stead-serve";
-    /// Path of the request: a POST of a [`Claim`].
+    /// The URL path to which the node POSTs its [`Claim`].
     pub const PATH: &str = "/claim";
-    /// Request header with a random secret of the node. A claim with the same secret may be repeated if the reply was lost.
+    /// The request header that carries a random secret chosen by the node. If the response is lost, the node can repeat
+    /// the claim with the same secret.
     pub const RETRY_HEADER: &str = "stead-claim-secret";
 }
 
@@ -362,13 +353,13 @@ impl fmt::Debug for Ticket {
     }
 }
 
-/// The request for a node spec; the answer is the spec, as JSON.
+/// A request for a node spec. The response is the spec as JSON.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Claim {
-    /// Whose.
+    /// The MAC address that identifies the machine.
     pub mac: MacAddress,
-    /// The ticket's.
+    /// The token from the [`Ticket`].
     pub token: String,
 }
 
@@ -407,7 +398,7 @@ mod tests {
         let choice = Choice::settle(Slot::A);
         let trial = choice.try_other(Slot::A).unwrap();
         assert_eq!(trial, Choice { good: Slot::A, once: Some(Slot::B) });
-        // GRUB has taken `once` back, and b runs.
+        // GRUB has cleared `once`, and slot b is running.
         let running = Choice { once: None, ..trial };
         assert!(running.try_other(Slot::B).unwrap_err().contains("being tried"));
         assert_eq!(Choice::settle(Slot::B), Choice { good: Slot::B, once: None });
@@ -418,7 +409,7 @@ mod tests {
         let block = Choice { good: Slot::A, once: Some(Slot::B) }.to_block();
         let text = String::from_utf8_lossy(&block).into_owned();
         assert!(text.starts_with("# GRUB Environment Block\ngood=a\nonce=b\n###"), "{text}");
-        // After `set once=; save_env once`, and after its removal.
+        // Cover the block after `set once=; save_env once`, and with the variable removed.
         for once in ["once=\n", ""] {
             let mut grubs = format!("# GRUB Environment Block\ngood=b\n{once}").into_bytes();
             grubs.resize(Choice::BYTES, b'#');

@@ -1,18 +1,18 @@
-//! Names and hardware addresses, as types that can hold only valid ones.
+//! Validated types for names and MAC addresses.
 
 use crate::{Failure, FailureKind};
 use serde::{Deserialize, Serialize};
 use std::{borrow::Cow, fmt, str::FromStr};
 
-/// A name or address is invalid. Displayed as a lowercase fragment with the value.
+/// A name or MAC address is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} {value:?} {why}")]
 pub struct NameError {
-    /// "cluster name", "node name", …
+    /// The type of value, such as "cluster name".
     pub what: &'static str,
-    /// The invalid value, cut short.
+    /// The invalid value, truncated.
     pub value: String,
-    /// The rule it breaks, as in "is empty".
+    /// The violated rule, such as "is empty".
     pub why: Cow<'static, str>,
 }
 
@@ -30,16 +30,16 @@ fn check_label(what: &'static str, value: &str, longest: usize) -> Result<(), Na
     }
     let length = value.chars().count();
     if length > longest {
-        return fail_with(format!("has {length} characters, and may have at most {longest}").into());
+        return fail_with(format!("has {length} characters, but the maximum is {longest}").into());
     }
     if !value.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-') {
-        return fail("may hold only a-z, 0-9 and '-'");
+        return fail("must contain only a-z, 0-9 and '-'");
     }
     if value.starts_with('-') || value.ends_with('-') {
-        return fail("may not begin or end with '-'");
+        return fail("must not start or end with '-'");
     }
     if value.bytes().all(|b| b.is_ascii_digit()) {
-        return fail("may not be only digits");
+        return fail("must not consist only of digits");
     }
     Ok(())
 }
@@ -52,13 +52,12 @@ macro_rules! name {
         pub struct $ty(String);
 
         impl $ty {
-            /// Makes a name of a value that is a DNS label and not too long.
+            /// Validates that `value` is a DNS label within the length limit.
             pub fn new(value: impl Into<String>) -> Result<Self, NameError> {
                 let value = value.into();
                 check_label($what, &value, $longest)?;
                 Ok(Self(value))
             }
-            /// The name as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -98,24 +97,24 @@ macro_rules! name {
 }
 
 name!(
-    /// Name of a cluster: a DNS label of at most 32 characters (it becomes a domain, a network namespace and a
-    /// cgroup).
+    /// A cluster name: a DNS label of at most 32 characters. It also names the DNS domain, network namespace and
+    /// cgroup.
     ClusterName, "cluster name", 32
 );
 name!(
-    /// Name of a node: a DNS label of at most 48 characters (it becomes a hostname and an engine member).
+    /// A node name: a DNS label of at most 48 characters. It is also the hostname and the engine member name.
     NodeName, "node name", 48
 );
 name!(
-    /// Name of a recipe and of the image built from it: a DNS label of at most 48 characters.
+    /// The name of a recipe and its image: a DNS label of at most 48 characters.
     ImageName, "image name", 48
 );
 name!(
-    /// Name that this host gives to a cluster it reaches over the network: a DNS label of at most 63 characters.
+    /// The local name for a remote cluster: a DNS label of at most 63 characters.
     RemoteName, "remote name", 63
 );
 
-/// A hardware (Ethernet) address, written `02:00:00:00:00:01` or, as on Windows, with hyphens.
+/// A MAC address, written as `02:00:00:00:00:01`. Hyphens are also accepted as separators.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MacAddress(pub [u8; 6]);
 
@@ -134,7 +133,7 @@ impl FromStr for MacAddress {
     type Err = NameError;
     fn from_str(s: &str) -> Result<Self, NameError> {
         let bad = || NameError {
-            what: "hardware address",
+            what: "MAC address",
             value: s.chars().take(80).collect(),
             why: "is not six hexadecimal bytes separated by colons".into(),
         };
@@ -178,10 +177,10 @@ mod tests {
             assert!(ClusterName::new(bad).is_err(), "{bad:?} was accepted");
         }
         let long = ClusterName::new("x".repeat(33)).unwrap_err().to_string();
-        assert!(long.ends_with("has 33 characters, and may have at most 32"), "{long}");
+        assert!(long.ends_with("has 33 characters, but the maximum is 32"), "{long}");
         assert_eq!(
             NodeName::new("a/b").unwrap_err().to_string(),
-            "node name \"a/b\" may hold only a-z, 0-9 and '-'"
+            "node name \"a/b\" must contain only a-z, 0-9 and '-'"
         );
     }
 

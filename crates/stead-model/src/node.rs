@@ -1,8 +1,8 @@
-//! The node spec: the typed JSON a node boots with.
+//! The node spec, which is the JSON configuration that a node boots with.
 //!
-//! It travels as `node.json` at the top of the spec drive: in a namespace machine a directory, in a VM a raw block
-//! device (serial `spec`) holding a plain tar. Layers and boot overlays are not in it: they are drives of their own,
-//! `layer0` (lowest) to `layerN`, boot overlays last.
+//! It is stored as `node.json` at the root of the spec drive. For a namespace machine, that is a directory. For a VM,
+//! it is a block device with serial `spec` that contains a tar archive. Layers are separate drives, from `layer0`
+//! (lowest) to `layerN`, with boot overlays last.
 
 mod revision;
 
@@ -27,40 +27,40 @@ use std::{
     path::PathBuf,
 };
 
-/// Port of the agent API on every node.
+/// The agent API port on every node.
 pub const AGENT_PORT: u16 = 8484;
-/// Port of the engine's API on every node.
+/// The Incus or LXD API port on every node.
 pub const ENGINE_PORT: u16 = 8443;
-/// Where an image keeps its [`SystemSpec`].
+/// The path of the [`SystemSpec`] inside an image.
 pub const SYSTEM_SPEC_PATH: &str = "/usr/lib/stead/system.json";
-/// Label of the filesystem on a data disk (role `data`).
+/// The filesystem label of a disk with role `data`.
 pub const DATA_LABEL: &str = "stead-data";
-/// Label of the filesystem on a storage disk (role `storage`).
+/// The filesystem label of a disk with role `storage`.
 pub const STORAGE_LABEL: &str = "stead-pool";
 
-/// What one node boots with.
+/// The configuration that a node boots with.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSpec {
-    /// Version of this format: 1.
+    /// The format version, currently 1.
     pub schema: u32,
-    /// The cluster it belongs to.
+    /// The name of the node's cluster.
     pub cluster: ClusterName,
-    /// Its name; hostname too unless `system.hostname` says otherwise.
+    /// The node's name. It is also the hostname, unless `system.hostname` is set.
     pub name: NodeName,
-    /// Network.
+    /// The network configuration.
     #[serde(default)]
     pub network: NetworkSpec,
-    /// Added to the image's own system spec (`merged`).
+    /// System settings to merge into the image's own.
     #[serde(default)]
     pub system: SystemSpec,
-    /// Where the root's changes go.
+    /// Where changes to the root filesystem are stored.
     #[serde(default)]
     pub root: RootUpper,
-    /// The engine and this node's part in it.
+    /// The engine to run, and this node's role in it.
     #[serde(default)]
     pub engine: Option<EngineSpec>,
-    /// The agent API; none is served without it.
+    /// The agent API configuration. The agent is disabled if this is omitted.
     #[serde(default)]
     pub agent: Option<AgentSpec>,
 }
@@ -69,79 +69,79 @@ impl Stored for NodeSpec {
     const FORMAT: Format = Format::with_field("node spec");
 }
 
-/// Where the root's changes go.
+/// Where changes to the root filesystem are stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum RootUpper {
-    /// Memory: gone at reboot.
+    /// Store changes in memory. They are lost on reboot.
     #[default]
     Tmpfs,
-    /// The filesystem labelled [`DATA_LABEL`] on the disk with serial of this name: kept.
+    /// Store changes persistently, in the `stead-data` filesystem on the disk with this serial number.
     Disk(String),
 }
 
-/// A node's network.
+/// A node's network configuration.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkSpec {
-    /// Interfaces, physical ones and bridges.
+    /// The physical and virtual interfaces to configure.
     #[serde(default)]
     pub interfaces: Vec<Interface>,
-    /// For /etc/resolv.conf.
+    /// DNS servers for /etc/resolv.conf.
     #[serde(default)]
     pub nameservers: Vec<IpAddr>,
-    /// For /etc/resolv.conf.
+    /// DNS search domains for /etc/resolv.conf.
     #[serde(default)]
     pub search: Vec<String>,
-    /// For /etc/hosts: name to addresses.
+    /// Entries for /etc/hosts, mapping each name to its addresses.
     #[serde(default)]
     pub hosts: BTreeMap<String, Vec<IpAddr>>,
-    /// Routes whose next hops may be behind any interface.
+    /// Routes that are not tied to one interface.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<SharedRoute>,
-    /// Whether the node forwards packets.
+    /// Whether the node forwards IP packets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub forwards: bool,
 }
 
-/// One interface.
+/// A network interface.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Interface {
-    /// Its name; a physical interface found by `mac` is renamed to it.
+    /// The interface name. A physical interface that is matched by `mac` is renamed to this.
     pub name: String,
-    /// Which physical interface is meant; absent: the one that has the name.
+    /// The MAC address of the physical interface to configure. By default, the interface is matched by name.
     #[serde(default)]
     pub mac: Option<MacAddress>,
-    /// A bridge is made, with these interfaces in it; absent: a physical interface.
+    /// Create a bridge with these interfaces as its ports.
     #[serde(default)]
     pub bridge_ports: Option<Vec<String>>,
-    /// A VLAN interface is made on another one.
+    /// Create a VLAN interface on another interface.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vlan: Option<Vlan>,
-    /// A bond of other interfaces is made.
+    /// Create a bond of other interfaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bond: Option<Bond>,
-    /// MTU; left alone when absent.
+    /// The MTU in bytes. By default, it is left unchanged.
     #[serde(default)]
     pub mtu: Option<u16>,
-    /// Addresses.
+    /// Static IP addresses with prefix lengths.
     #[serde(default)]
     #[schemars(with = "Vec<String>")]
     pub addresses: Vec<IpNet>,
-    /// Ask by DHCPv4 for an address, routes and nameservers.
+    /// Whether to obtain an address, routes and DNS servers with DHCPv4.
     #[serde(default)]
     pub dhcp: bool,
-    /// Take router advertisements (IPv6 autoconfiguration).
+    /// Whether to accept router advertisements (IPv6 autoconfiguration).
     #[serde(default)]
     pub accept_ra: bool,
-    /// Routes.
+    /// Static routes through this interface.
     #[serde(default)]
     pub routes: Vec<Route>,
 }
 
 impl Interface {
-    /// An existing interface that is only brought up.
+    /// Describes an existing interface that is only brought up.
     pub fn named(name: String) -> Self {
         Self {
             name,
@@ -157,74 +157,76 @@ impl Interface {
         }
     }
 
-    /// Whether the node creates it: a bridge, a bond or a VLAN interface.
+    /// Returns whether the node creates this interface, which is the case for bridges, bonds and VLANs.
     pub fn is_made(&self) -> bool {
         self.bridge_ports.is_some() || self.vlan.is_some() || self.bond.is_some()
     }
 }
 
-/// The VLAN of an interface.
+/// The settings of a VLAN interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Vlan {
-    /// Interface that carries it.
+    /// The parent interface.
     pub link: String,
-    /// VLAN identifier.
+    /// The VLAN ID.
     pub id: u16,
 }
 
-/// Settings of a bond.
+/// The settings of a bond interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Bond {
-    /// Its interfaces.
+    /// The member interfaces.
     pub links: Vec<String>,
-    /// How it uses them.
+    /// The bonding mode.
     #[serde(default)]
     pub mode: BondMode,
-    /// Targets of the ARP requests that monitor its links. Without targets it monitors carriers, which miss failures behind a
-    /// switch.
+    /// Target addresses for ARP link monitoring. If empty, the bond monitors only the carrier, which does not detect
+    /// failures beyond the switch.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub asks: Vec<Ipv4Addr>,
 }
 
-/// A route with one or more next hops. Connections are divided among them.
+/// A route with one or more next hops. Connections are balanced across them (ECMP).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SharedRoute {
-    /// Destination.
+    /// The destination prefix.
     #[schemars(with = "String")]
     pub to: IpNet,
-    /// Next hops: at least one, of the destination's address family.
+    /// The next hops. At least one is required, and they must be in the destination's address family.
     pub via: Vec<IpAddr>,
 }
 
-/// One route.
+/// A static route through one interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Route {
-    /// Destination; `0.0.0.0/0` and `::/0` are the default routes.
+    /// The destination prefix. Use `0.0.0.0/0` or `::/0` for a default route.
     #[schemars(with = "String")]
     pub to: IpNet,
-    /// Gateway; absent: on link.
+    /// The gateway. Omit it if the destination is on-link.
     #[serde(default)]
     pub via: Option<IpAddr>,
 }
 
-/// How a machine's supervisor starts a node in namespaces: the JSON file given to `stead-node namespace FILE`, which then is
-/// PID 1 of fresh pid, mount, uts, ipc, net and cgroup namespaces, already in its cgroups, with its interfaces moved in.
+/// The boot parameters that a supervisor passes to `stead-node namespace FILE`.
+///
+/// That process runs as PID 1 in new PID, mount, UTS, IPC, network and cgroup namespaces. It is already in its cgroups
+/// and has its interfaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NamespaceBoot {
-    /// Mounted layers (directories on the host), lowest first, boot overlays last.
+    /// The host directories where the layers are mounted, lowest first, with boot overlays last.
     pub layers: Vec<PathBuf>,
-    /// Directory with `node.json`.
+    /// The directory that contains `node.json`.
     pub spec_dir: PathBuf,
-    /// Attached disks: serial to device node (a loop device), or to the folder on which a volume is mounted.
+    /// Maps each disk's serial number to its loop device, or to the directory where its volume is mounted.
     pub disks: BTreeMap<String, PathBuf>,
-    /// Limit of the root's tmpfs; half of memory when absent.
+    /// The size limit of the root tmpfs. Defaults to half of the memory.
     pub root_limit: Option<Bytes>,
-    /// Neighbours that the node never asks for.
+    /// Static neighbor entries, for which the node never sends ARP or NDP requests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub neighbours: Vec<Neighbour>,
 }
@@ -233,140 +235,139 @@ impl Stored for NamespaceBoot {
     const FORMAT: Format = Format::implicit("boot file");
 }
 
-/// Who has an address on a link, whoever else claims it.
+/// A static neighbor entry, which other hosts on the link cannot override.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Neighbour {
-    /// The node's interface.
     pub interface: String,
-    /// The address.
     pub address: IpAddr,
-    /// The hardware address that has it.
     pub mac: MacAddress,
 }
 
 impl NamespaceBoot {
-    /// Where the init of a system container finds it, which is started without arguments.
+    /// The path of this file in a system container, whose init process is started without arguments.
     pub const IN_INSTANCE: &str = "/machine/boot.json";
 }
 
-/// Where `stead-node` is in the root of a node that has no kernel of its own.
+/// The path of `stead-node` inside a node that has no kernel of its own.
 pub const NODE_PROGRAM: &str = "/run/stead/stead-node";
 
-/// How a machine's supervisor starts a node in a VM: the file [`VmBoot::FILE`] beside `node.json` on the spec drive.
+/// The boot parameters for a node in a VM. They are stored as [`VmBoot::FILE`] next to `node.json` on the spec drive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VmBoot {
-    /// How many layers there are. Each is a drive with the serial [`VmBoot::layer_serial`], boot overlays last.
+    /// The number of layers. Each is a drive whose serial is given by [`VmBoot::layer_serial`], with boot overlays
+    /// last.
     pub layers: u32,
-    /// What a machine that went on from a template needs to become one of its own.
+    /// The unique identity for a machine that is restored from a boot snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fork: Option<Fork>,
 }
 
-/// What all machines from one template would otherwise have in common.
+/// The state that must differ between machines restored from the same boot snapshot (template).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fork {
-    /// The time, in microseconds since 1970.
+    /// The current Unix time, in microseconds.
     pub time_us: u64,
-    /// For the kernel's random numbers; never used twice.
+    /// A seed for the kernel's random number generator. It is never reused.
     pub seed: [u64; 4],
-    /// The hardware address that each of its interfaces has in the template, and its own.
+    /// For each interface, its MAC address in the template and its new MAC address.
     pub macs: Vec<(MacAddress, MacAddress)>,
 }
 
 impl VmBoot {
-    /// Its name on the spec drive.
+    /// The file name on the spec drive.
     pub const FILE: &str = "boot.json";
-    /// Size of the spec drive of a machine that goes on from a template, in bytes: the template knows no other.
+    /// The size of a forked machine's spec drive, in bytes. It must match the size that the template was booted with.
     pub const FORK_DRIVE: u64 = 4 << 20;
-    /// Serial of the spec drive.
+    /// The serial number of the spec drive.
     pub const SPEC_SERIAL: &str = "spec";
 
-    /// Argument of the kernel of a template: its spec drive is blank, and its node waits until it is not.
+    /// The kernel argument for a template. Its spec drive is blank, and the node waits until a spec appears.
     const TEMPLATE: &str = "stead.template=";
-    /// What the node of a template writes on its console once all that follows depends on its spec.
+    /// The console message that a template prints when it cannot continue without a spec.
     pub const READY: &str = "stead: waiting for a spec";
 
-    /// Argument of the kernel that names the drives in the order in which they are attached. For backends that make serials up.
+    /// The kernel argument that lists the drives in attachment order, for backends that cannot set serial numbers.
     const DRIVES: &str = "stead.drives=";
 
-    /// That argument. With `layers`, the root is made of so many before the wait, and its changes are in memory; with 0 it is made
-    /// as the spec says.
+    /// Formats the template argument. The node assembles its root from `layers` layers before waiting, and keeps
+    /// changes in memory. With 0, it assembles the root later, according to the spec.
     pub fn template_argument(layers: u32) -> String {
         format!("{}{layers}", Self::TEMPLATE)
     }
 
-    /// What it says on a kernel's command line; `None` when it is not there.
+    /// Returns the template argument's layer count from a kernel command line, if present.
     pub fn template(command_line: &str) -> Option<u32> {
         command_line.split_ascii_whitespace().find_map(|word| word.strip_prefix(Self::TEMPLATE)?.parse().ok())
     }
 
-    /// The argument that names the drives.
+    /// Formats the argument that lists the drives.
     pub fn drives_argument(serials: &[&str]) -> String {
         format!("{}{}", Self::DRIVES, serials.join(","))
     }
 
-    /// The serials that it has on a kernel's command line; `None` when it is not there.
+    /// Returns the drive serial numbers from a kernel command line, if present.
     pub fn drives(command_line: &str) -> Option<Vec<&str>> {
         let words = command_line.split_ascii_whitespace();
         Some(words.filter_map(|word| word.strip_prefix(Self::DRIVES)).next_back()?.split(',').collect())
     }
 
-    /// Serial of the drive with layer `n`, counted from 0, the lowest.
+    /// Returns the serial number of the drive for layer `n`. Layer 0 is the lowest.
     pub fn layer_serial(n: u32) -> String {
         format!("layer{n}")
     }
 }
 
-/// This node's part in the engine.
+/// The engine that a node runs, and the node's role in it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EngineSpec {
-    /// Which engine.
+    /// The engine to run.
     pub kind: EngineKind,
-    /// First node or not.
+    /// Whether this node creates the cluster or joins it.
     pub role: EngineRole,
-    /// Address and port the engine serves and clusters on.
+    /// The address and port for the engine's API and cluster traffic.
     pub address: SocketAddr,
-    /// Interface whose bridge instances are put on by the default profile, e.g. `br0`; empty for Kubernetes.
+    /// The bridge that the default profile attaches instances to, such as `br0`. Empty for Kubernetes.
     pub bridge: String,
-    /// Serial of the storage disk; with one the pool is btrfs on it, else `dir`.
+    /// The serial number of the storage disk. If set, the pool uses btrfs on that disk; otherwise it uses the `dir`
+    /// driver.
     #[serde(default)]
     pub storage_disk: Option<String>,
-    /// The user's preseed, deep-merged over the generated one; null for none.
+    /// The user's preseed, which is deep-merged into the generated one. Null if there is none.
     #[serde(default)]
     pub preseed: serde_json::Value,
-    /// What the node does when memory runs out; nothing if absent.
+    /// How the node responds to memory pressure. Disabled if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pressure: Option<Pressure>,
-    /// The node's part in a Kubernetes cluster; absent for other engines.
+    /// The node's Kubernetes configuration. Omitted for other engines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<Box<KubernetesSpec>>,
 }
 
-/// A node's part in forming the cluster.
+/// A node's role in creating the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum EngineRole {
-    /// Initialises the cluster by itself.
+    /// Initialize a new cluster.
     Init,
-    /// Waits for a join token through the agent.
+    /// Wait for a join token from the agent API.
     Join,
 }
 
-/// The agent API's endpoint and certificates (PEM).
+/// The listen address and TLS credentials of the agent API.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AgentSpec {
-    /// Where it listens; `[::]:8484` takes IPv4 too.
+    /// The address to listen on. `[::]:8484` also accepts IPv4 connections.
     pub listen: SocketAddr,
-    /// The cluster's CA: clients must present a certificate signed by it that carries the client key usage.
+    /// The cluster's CA certificate, in PEM format. Clients must present a client certificate signed by it.
     pub ca_pem: String,
-    /// The node's certificate.
+    /// The node's certificate, in PEM format.
     pub certificate_pem: String,
-    /// The node's key. A secret.
+    /// The node's private key, in PEM format. Keep it secret.
     pub key_pem: String,
 }
 
@@ -377,19 +378,16 @@ impl std::fmt::Debug for AgentSpec {
 }
 
 impl NodeSpec {
-    /// Reads a node spec and checks it.
-    ///
-    /// # Errors
-    /// [`SpecError`] with line and key.
+    /// Parses and validates a node spec. Errors include the line and key.
     pub fn from_json(file: &str, json: &str) -> Result<Self, SpecError> {
         #[derive(Deserialize)]
         struct Version {
             schema: u64,
         }
-        // The version comes first, because a newer spec may have keys that are unknown here.
+        // Check the version first, because a newer spec may contain unknown keys.
         if let Ok(Version { schema }) = serde_json::from_str(json) {
             let checked = match schema {
-                0 => Err("versions start at 1".to_owned()),
+                0 => Err("the version must be at least 1".to_owned()),
                 _ => Self::FORMAT
                     .check(schema)
                     .map_err(|newer| format!("{newer}, and rebuild the node's image")),
@@ -408,7 +406,7 @@ impl NodeSpec {
                     file,
                     json,
                     "interfaces",
-                    format!("{:?} is not an interface's name", i.name),
+                    format!("{:?} is not a valid interface name", i.name),
                 ));
             }
         }
@@ -459,7 +457,7 @@ mod tests {
             let boot = VmBoot { layers, fork: None };
             let written = serde_json::to_string(&boot).unwrap();
             prop_assert_eq!(text::from_json::<VmBoot>(VmBoot::FILE, &written).unwrap(), boot);
-            // As it is on the spec drives of machines that run.
+            // The format must match the spec drives of machines that are already running.
             prop_assert_eq!(written, format!("{{\"layers\":{layers}}}"));
         }
 

@@ -1,4 +1,5 @@
-//! The pod file: what `stead pod run` makes of a pod. A chart or a compose file writes it; every key has a default.
+//! The pod file, which configures `stead pod run`. A Helm chart or Compose file usually generates it. All keys are
+//! optional.
 
 use crate::{
     cluster::{Engine, EngineKind},
@@ -14,125 +15,126 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{fmt, path::PathBuf};
 
-/// Where a pod has its file, if it has one.
+/// The default path of the pod file.
 pub const POD_FILE: &str = "/etc/stead/pod.yaml";
-/// Port of a pod's health.
+/// The port of a pod's health endpoint.
 pub const HEALTH_PORT: u16 = 8080;
-/// Port at which a pod takes tunnels of its peers.
+/// The port on which a pod accepts LAN tunnels from its peers.
 pub const LAN_PORT: u16 = 8485;
-/// How much of the pod's memory its machine gets unless told otherwise: the rest is for what runs it.
+/// The default share of the pod's memory for the machine. The remainder is for the VMM and Stead itself.
 const MEMORY_PERCENT: u8 = 80;
-/// Size of a file that is made for the engine's state, and of one for its instances.
+/// The default sizes of the data file and the storage file.
 const SIZES: [Bytes; 2] = [Bytes::gib(4), Bytes::gib(16)];
 
-/// What a pod is to be.
+/// The configuration for `stead pod run`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PodFile {
-    /// Name of the engine's cluster.
+    /// The name of the engine's cluster.
     #[serde(default = "cluster")]
     pub cluster: ClusterName,
-    /// The image of its node. When absent, the only one with an engine that the pod carries.
+    /// The image that the node boots. Defaults to the pod's only image that has an engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageName>,
-    /// How the node runs in the pod.
+    /// How the node runs inside the pod.
     #[serde(default)]
     pub mode: PodMode,
-    /// CPUs of the node: a number, or a share of the pod's.
+    /// The node's CPU count, or a percentage of the pod's CPUs.
     #[serde(default = "cpus")]
     pub cpus: Cpus,
-    /// Memory of the node: an amount, or a share of the pod's.
+    /// The node's memory size, or a percentage of the pod's memory.
     #[serde(default = "memory")]
     pub memory: Memory,
-    /// Where the engine's state is kept.
+    /// The volume for the engine's state.
     #[serde(default = "data")]
     pub data: Volume,
-    /// Where instances are kept.
+    /// The volume for the instances' storage pool.
     #[serde(default = "storage")]
     pub storage: Volume,
-    /// The network of all nodes and instances of the cluster. Pods have its first addresses, by their number.
+    /// The IPv4 network for all nodes and instances. Pods use its first addresses, in the order of their ordinals.
     #[serde(default = "lan")]
     #[schemars(with = "String")]
     pub lan: Ipv4Net,
-    /// Where the other pods of the cluster are found. None for a pod without peers.
+    /// How to discover the cluster's other pods. Omit this for a single pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peers: Option<Peers>,
-    /// Folder with the cluster's certificate authority, `tls.crt` and `tls.key`, which all its pods share. `stead pod authority`
-    /// makes one. A pod without peers can do without.
+    /// The directory with the cluster's shared CA, as `tls.crt` and `tls.key`. Create it with `stead pod authority`.
+    /// Required if `peers` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub authority: Option<PathBuf>,
-    /// The engine with its own settings, as in a cluster file: `{kind: incus, preseed: …}`.
+    /// The engine and its options, as in a cluster file: `{kind: incus, preseed: …}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<Engine>,
-    /// What becomes of instances when the pod ends.
+    /// What happens to instances when the pod terminates.
     #[serde(default)]
     pub drain: Drain,
-    /// Seconds that the node has for a clean end. The pod needs a few more.
+    /// The timeout for a clean node shutdown, in seconds. The pod's termination grace period must be a few seconds
+    /// longer.
     #[serde(default = "grace")]
     pub grace: u32,
 }
 
-/// Where the other pods of a cluster are found.
+/// How to discover the cluster's other pods.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Peers {
-    /// A name in DNS that has the addresses of all of them, as that of a headless service does.
+    /// A DNS name that resolves to all pods, such as the name of a headless Service.
     Name(String),
-    /// Names in DNS that together have the addresses of all of them. Some may not be there.
+    /// DNS names that together resolve to all pods. Names that do not resolve are ignored.
     Names(Vec<String>),
-    /// In Kubernetes: the pods of these Services.
+    /// The pods behind these Kubernetes Services.
     Services(ServicePeers),
 }
 
-/// Peers that Kubernetes' API tells. Their pods are of one StatefulSet, whose name and that of a ConfigMap are the same: there the
-/// first pod notes that it has begun a cluster, so that it never begins a second one.
+/// Peer discovery through the Kubernetes API. The pods must belong to one StatefulSet. The first pod records in a
+/// ConfigMap of the same name that it has created the cluster, so that it never creates a second one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ServicePeers {
-    /// Names of headless Services with `publishNotReadyAddresses`, in the pod's own namespace.
+    /// The names of headless Services with `publishNotReadyAddresses`, in the pod's namespace.
     pub services: Vec<String>,
 }
 
-/// What becomes of instances when a pod ends.
+/// What happens to instances when a pod terminates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum Drain {
-    /// They move to other members, and come back with the pod.
+    /// Move the instances to other members, and move them back when the pod returns.
     Evacuate,
-    /// They are shut down, and start again with the pod.
+    /// Shut the instances down, and restart them when the pod returns.
     #[default]
     Stop,
-    /// They are ended at once, as by a power cut.
+    /// Kill the instances immediately, as in a power failure.
     None,
 }
 
-/// How a node runs in a pod.
+/// How the node runs inside a pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "kebab-case")]
 pub enum PodMode {
-    /// The first of the others that the pod allows.
+    /// Use the first of the other modes that the pod's privileges allow.
     #[default]
     Auto,
-    /// In a virtual machine. Needs `/dev/kvm`, and no capability.
+    /// Run a virtual machine. Requires `/dev/kvm`, but no capabilities.
     Vm,
-    /// The same with the kernel's own network: the LAN goes by VXLAN, faster and unencrypted. Needs the capability `NET_ADMIN` and
-    /// `/dev/net/tun`, too. All pods of a cluster are of such a mode, or none.
+    /// Like `vm`, but with kernel networking: the LAN uses VXLAN, which is faster but unencrypted. Also requires
+    /// `NET_ADMIN` and `/dev/net/tun`. Either all pods of a cluster use a tap mode, or none do.
     VmTap,
-    /// On the kernel of the pod's own node. Needs a privileged pod.
+    /// Run in namespaces on the Kubernetes node's kernel. Requires a privileged pod.
     Nested,
-    /// In a virtual machine whose processor is emulated: slow, and needs nothing.
+    /// Run a virtual machine with an emulated CPU. This is slow, but requires no privileges.
     Emulate,
-    /// The same with the network of `vm-tap`, and what that needs.
+    /// Like `emulate`, but with the networking and the requirements of `vm-tap`.
     EmulateTap,
 }
 
 impl PodMode {
-    /// Whether the LAN is the kernel's.
+    /// Returns whether the LAN uses kernel networking.
     pub fn has_taps(self) -> bool {
         matches!(self, Self::VmTap | Self::EmulateTap)
     }
 
-    /// Whether the node's processor is emulated.
+    /// Returns whether the node's CPU is emulated.
     pub fn is_emulated(self) -> bool {
         matches!(self, Self::Emulate | Self::EmulateTap)
     }
@@ -151,23 +153,23 @@ impl fmt::Display for PodMode {
     }
 }
 
-/// A place for data.
+/// A persistent volume for a pod's node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Volume {
-    /// A block device, or a folder in which a file is made for it.
+    /// A block device, or a directory in which a disk image file is created.
     pub path: PathBuf,
-    /// Size of that file. It takes only as much room as is used of it.
+    /// The size of the disk image file. The file is sparse, so it uses only the disk space that is needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<Bytes>,
-    /// Whether it is gone with the pod, as an emptyDir is. A pod that finds it empty then takes the place of the member of its name,
-    /// whose instances are given up.
+    /// Whether the volume is deleted with the pod, like an emptyDir. If a pod finds it empty, the pod replaces the
+    /// existing member of the same name, and that member's instances are lost.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ephemeral: bool,
 }
 
 fn cluster() -> ClusterName {
-    ClusterName::new("stead").expect("a name")
+    ClusterName::new("stead").expect("the default cluster name is valid")
 }
 fn cpus() -> Cpus {
     Cpus::Percent(100)
@@ -182,7 +184,7 @@ fn storage() -> Volume {
     Volume { path: "/storage".into(), size: None, ephemeral: false }
 }
 fn lan() -> Ipv4Net {
-    Ipv4Net::new([10, 212, 0, 0].into(), 16).expect("a prefix")
+    Ipv4Net::new([10, 212, 0, 0].into(), 16).expect("the default prefix is valid")
 }
 fn grace() -> u32 {
     GRACE_SECONDS * 2
@@ -209,7 +211,7 @@ impl Default for PodFile {
 }
 
 impl Peers {
-    /// Names in DNS; none if Kubernetes tells.
+    /// Returns the DNS names to resolve, which is empty if the peers come from the Kubernetes API.
     pub fn names(&self) -> &[String] {
         match self {
             Self::Name(name) => std::slice::from_ref(name),
@@ -220,35 +222,33 @@ impl Peers {
 }
 
 impl PodFile {
-    /// Reads a pod file.
-    ///
-    /// # Errors
-    /// [`SpecError`] with line and key.
+    /// Parses and validates a pod file. Errors include the line and key.
     pub fn from_yaml(file: &str, yaml: &str) -> Result<Self, SpecError> {
         let mut pod: Self = text::from_yaml(file, yaml)?;
         let refuse = |key: &str, why: String| Err(SpecError::about(file, yaml, key, why));
         if pod.lan.prefix_len() > 24 || pod.lan.prefix_len() < 8 {
             let why =
-                format!("{} has no room for pods and instances, or too much: write a /8 to /24", pod.lan);
+                format!("the prefix length of {} must be between /8 and /24", pod.lan);
             return refuse("lan", why);
         }
         if pod.peers.is_some() && pod.authority.is_none() {
-            let why = "peers prove themselves by one authority, which all pods of the cluster have: `stead pod authority` makes it";
+            let why = "`peers` requires `authority`, a CA shared by all pods; create one with `stead pod authority`";
             return refuse("peers", why.to_owned());
         }
         if pod.drain == Drain::Evacuate && !matches!(pod.peers, Some(Peers::Services(_))) {
-            let why = "instances move only where Kubernetes tells that the pod comes back: write `peers: {services: […]}`";
+            let why = "`evacuate` requires peer discovery through Kubernetes, to detect whether the pod will return; \
+             set `peers: {services: […]}`";
             return refuse("drain", why.to_owned());
         }
         if let Some(Peers::Names(names)) = &pod.peers
             && names.is_empty()
         {
-            return refuse("peers", "name at least one, or leave it out".to_owned());
+            return refuse("peers", "list at least one DNS name, or omit the key".to_owned());
         }
         if let Some(Peers::Services(peers)) = &pod.peers
             && peers.services.is_empty()
         {
-            return refuse("peers.services", "name at least one headless Service".to_owned());
+            return refuse("peers.services", "list at least one headless Service".to_owned());
         }
         if let Some(Engine::Full(options)) = &mut pod.engine {
             if !options.preseed.is_null() {
@@ -266,7 +266,7 @@ impl PodFile {
         Ok(pod)
     }
 
-    /// The kind of engine that the file is written for, if it names one.
+    /// Returns the engine, if the file specifies one.
     pub fn engine_kind(&self) -> Option<EngineKind> {
         self.engine.as_ref().map(|engine| match engine {
             Engine::Kind(kind) => *kind,
@@ -274,7 +274,7 @@ impl PodFile {
         })
     }
 
-    /// The engine's own settings; null if there are none.
+    /// Returns the user's preseed, or null if there is none.
     pub fn preseed(&self) -> serde_json::Value {
         match &self.engine {
             Some(Engine::Full(options)) => options.preseed.clone(),
@@ -282,18 +282,19 @@ impl PodFile {
         }
     }
 
-    /// What the node does when memory runs out.
+    /// Returns the memory pressure policy, if one is configured.
     pub fn pressure(&self) -> Option<Pressure> {
         self.engine.as_ref()?.pressure()
     }
 
-    /// The size of the file for the engine's state, and of that for instances.
+    /// Returns the sizes of the data file and the storage file.
     pub fn sizes(&self) -> [Bytes; 2] {
         [self.data.size.unwrap_or(SIZES[0]), self.storage.size.unwrap_or(SIZES[1])]
     }
 }
 
-/// The number of a pod, from 0, by its host name: that of a StatefulSet's pods ends with it. `None` if it has none, or too large a one.
+/// Returns a pod's StatefulSet ordinal, which is the suffix of its hostname. Returns `None` if it is missing or too
+/// large.
 pub fn replica(hostname: &str) -> Option<u32> {
     hostname.rsplit_once('-')?.1.parse().ok().filter(|number| *number < u32::from(u16::MAX))
 }

@@ -1,7 +1,7 @@
-//! The user's preseed: the shape of the engines' `admin init --preseed`, with each scalar as it was written.
+//! Parses the user's preseed, which has the format of the engines' `admin init --preseed`.
 //!
-//! Owns reading it out of a cluster file. What a plain scalar such as `1.50` or `yes` means depends on the engine and its
-//! version (Incus 6.0 keeps the text, LXD reads YAML 1.1), so that the node decides; here nothing is rewritten.
+//! Each scalar is preserved exactly as written. The meaning of a plain scalar such as `1.50` or `yes` depends on the
+//! engine and its version (Incus 6.0 keeps the text, while LXD applies YAML 1.1), so the node interprets it later.
 
 use crate::{
     cluster::EngineKind,
@@ -12,17 +12,18 @@ use serde_json::Value;
 use serde_saphyr::Spanned;
 use std::collections::BTreeMap;
 
-/// A scalar of a preseed. As JSON a string, or `{"plain": "1.50"}` where a YAML reader may take it for something else.
+/// A preseed scalar as it was written. In JSON it is a string, or `{"plain": "1.50"}` if a YAML parser could give it
+/// another type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Written {
-    /// Text for every reader: quoted, a block, or words.
+    /// A value that every YAML parser treats as a string: quoted, a block scalar or ordinary words.
     Text(String),
-    /// Not quoted, and perhaps a number, a boolean or a date.
+    /// An unquoted value that could be a number, a boolean or a date.
     Plain(String),
 }
 
 impl Written {
-    /// A scalar that was not quoted.
+    /// Classifies an unquoted scalar.
     pub fn plain(text: String) -> Self {
         const WORDS: [&str; 9] = ["y", "yes", "on", "true", "n", "no", "off", "false", "~"];
         let number = text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c));
@@ -32,7 +33,7 @@ impl Written {
         }
     }
 
-    /// The characters of the file.
+    /// Returns the original text.
     pub fn as_str(&self) -> &str {
         match self {
             Self::Text(s) | Self::Plain(s) => s,
@@ -49,14 +50,14 @@ impl Serialize for Written {
     }
 }
 
-/// Reads both forms, and the numbers and booleans of JSON.
+/// Accepts both serialized forms, as well as JSON numbers and booleans.
 impl<'de> Deserialize<'de> for Written {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         struct V;
         impl<'de> serde::de::Visitor<'de> for V {
             type Value = Written;
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("text, a number or a boolean")
+                f.write_str("a string, number or boolean")
             }
             fn visit_str<E: serde::de::Error>(self, v: &str) -> Result<Written, E> {
                 Ok(Written::Text(v.to_owned()))
@@ -80,7 +81,7 @@ impl<'de> Deserialize<'de> for Written {
                 Ok(Written::plain(v.to_string()))
             }
             fn visit_map<A: serde::de::MapAccess<'de>>(self, mut map: A) -> Result<Written, A::Error> {
-                let other = || serde::de::Error::custom("a map where text, a number or a boolean belongs");
+                let other = || serde::de::Error::custom("expected a string, number or boolean, found a mapping");
                 let (key, text) = map.next_entry::<String, String>()?.ok_or_else(other)?;
                 match key.as_str() {
                     "plain" if map.next_key::<String>()?.is_none() => Ok(Written::Plain(text)),
@@ -92,7 +93,7 @@ impl<'de> Deserialize<'de> for Written {
     }
 }
 
-/// A scalar, with its place in the cluster file until [`Scalars::each`] has looked there.
+/// A scalar and its position in the cluster file, which is used to determine whether it was quoted.
 #[derive(Deserialize)]
 #[serde(transparent)]
 struct Found {
@@ -109,7 +110,7 @@ impl Serialize for Found {
     }
 }
 
-/// Goes through all scalars of a value.
+/// Visits all scalars in a value.
 trait Scalars {
     fn each(&mut self, see: &mut dyn FnMut(&mut Found));
 }
@@ -119,14 +120,14 @@ impl Scalars for Found {
     }
 }
 
-/// A scalar that is text for every reader.
+/// A scalar that is always treated as a string.
 #[derive(Deserialize, Serialize)]
 #[serde(transparent)]
 struct Label<S>(S);
 impl<S> Scalars for Label<S> {
     fn each(&mut self, _: &mut dyn FnMut(&mut Found)) {}
 }
-/// Where nobody looks at scalars.
+/// Scalars in an untyped value are not visited.
 impl Scalars for Value {
     fn each(&mut self, _: &mut dyn FnMut(&mut Found)) {}
 }
@@ -146,10 +147,10 @@ impl<T: Scalars> Scalars for BTreeMap<String, T> {
     }
 }
 
-/// Settings; `null` takes a generated one away.
+/// Configuration keys. A `null` value removes a generated key.
 type Settings<S> = BTreeMap<String, Option<S>>;
 
-/// `null` takes the generated one away, which an absent key does not.
+/// Distinguishes an explicit `null`, which removes the generated value, from a missing key.
 fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(d: D) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(d).map(Some)
 }
@@ -175,14 +176,14 @@ macro_rules! parts {
 }
 
 parts! {
-    /// `S` is how a scalar is read.
+    /// The structure of a preseed. `S` is the type that scalars are read as.
     struct Shape {
         config: Settings<S>,
         storage_pools: Vec<Pool<S>>,
         networks: Vec<Network<S>>,
         projects: Vec<Project<S>>,
         profiles: Vec<Profile<S>>,
-        /// Accepted for preseeds made for the engines' own tool, and not used.
+        /// Accepted for compatibility with the engines' own preseeds, but ignored.
         cluster: Value,
     }
     struct Pool { name: Label<S>, driver: Label<S>, config: Settings<S>, description: Label<S>, }
@@ -197,7 +198,7 @@ parts! {
     }
 }
 
-/// A preseed of the right shape, as it is; for `deserialize_with`.
+/// Validates the structure of a preseed and returns it as JSON. For use with `deserialize_with`.
 pub(crate) fn shaped<'de, D: Deserializer<'de>>(d: D) -> Result<Value, D::Error> {
     match Option::<Shape<Written>>::deserialize(d)? {
         Some(shape) => serde_json::to_value(shape).map_err(serde::de::Error::custom),
@@ -205,10 +206,7 @@ pub(crate) fn shaped<'de, D: Deserializer<'de>>(d: D) -> Result<Value, D::Error>
     }
 }
 
-/// The preseed of a cluster file, each scalar as it was written.
-///
-/// # Errors
-/// As of the cluster file, which was read before.
+/// Parses the preseed in a cluster or pod file again, preserving how each scalar was written.
 pub(crate) fn as_written(file: &str, yaml: &str) -> Result<Value, SpecError> {
     #[derive(Deserialize)]
     struct Top {
@@ -223,7 +221,7 @@ pub(crate) fn as_written(file: &str, yaml: &str) -> Result<Value, SpecError> {
     serde_json::to_value(shape).map_err(|e| SpecError::about(file, yaml, "preseed", e.to_string()))
 }
 
-/// Server settings that both engines have, or one of them; others may exist in a version we do not know.
+/// Known server configuration keys of either engine, used to detect typos. Other versions may have more.
 const SERVER_KEYS: [&str; 40] = [
     "acme.agree_tos",
     "acme.domain",
@@ -267,19 +265,19 @@ const SERVER_KEYS: [&str; 40] = [
     "storage.images_volume",
 ];
 
-/// The rules between keys of a preseed; the error is (path below the preseed, why). What depends on the engine's version is
-/// the engine's to refuse.
+/// Validates a preseed. The error is a key path within the preseed and a message. Version-specific checks are left to
+/// the engine.
 pub(crate) fn check(kind: EngineKind, preseed: &Value) -> Result<(), (String, String)> {
     if preseed.is_null() {
         return Ok(());
     }
     if kind.is_none() {
-        return Err((String::new(), "there is no engine that it could be for".to_owned()));
+        return Err((String::new(), "a preseed cannot be used when there is no engine".to_owned()));
     }
     if kind.has_control_planes() {
         return Err((
             String::new(),
-            "is for Incus and LXD; Kubernetes is set up by the section \"kubernetes\"".to_owned(),
+            "a preseed is for Incus and LXD only; configure Kubernetes in the `kubernetes` section".to_owned(),
         ));
     }
     let settings = preseed.get("config").and_then(Value::as_object);
@@ -296,7 +294,7 @@ pub(crate) fn check(kind: EngineKind, preseed: &Value) -> Result<(), (String, St
             let path = format!(".config.{key}");
             return Err((
                 path,
-                format!("{key:?} is not a server setting: those have a group, as in core.proxy_http"),
+                format!("{key:?} is not a server setting; server settings have a prefix, as in core.proxy_http"),
             ));
         }
     }
@@ -307,19 +305,19 @@ pub(crate) fn check(kind: EngineKind, preseed: &Value) -> Result<(), (String, St
             let fail = |why: String| Err((format!(".{section}[{i}]"), why));
             let text = |key| item.get(key).and_then(Value::as_str);
             let Some(name) = text("name").filter(|n| !n.is_empty()) else {
-                return fail("has no name".to_owned());
+                return fail("the entry has no name".to_owned());
             };
             if name.contains(['/', '\0', '\n']) || name.starts_with('.') {
-                return fail(format!("{name:?} is not a name that an engine takes"));
+                return fail(format!("{name:?} is not a valid name for Incus or LXD"));
             }
             let project = text("project").unwrap_or("default");
             if seen.contains(&(name, project)) {
                 return fail(format!("{name} is listed twice"));
             }
             seen.push((name, project));
-            // Ours has one already.
+            // The generated default pool already has a driver.
             if section == "storage_pools" && name != "default" && text("driver").is_none() {
-                return fail(format!("{name} has no driver"));
+                return fail(format!("storage pool {name} has no driver"));
             }
             let devices = item.get("devices").and_then(Value::as_object);
             for (device, settings) in devices.into_iter().flatten() {
@@ -334,7 +332,7 @@ pub(crate) fn check(kind: EngineKind, preseed: &Value) -> Result<(), (String, St
     Ok(())
 }
 
-/// Whether the scalar at this byte of the text has neither quotes nor a tag, and is no block.
+/// Returns whether the scalar at byte offset `at` is plain: not quoted, not tagged and not a block.
 fn is_plain(yaml: &str, at: Option<u64>) -> bool {
     let Some((before, here)) = at.and_then(|at| yaml.split_at_checked(usize::try_from(at).ok()?)) else {
         return false;
@@ -343,7 +341,7 @@ fn is_plain(yaml: &str, at: Option<u64>) -> bool {
         let property = word.rsplit([',', '[', '{', ':']).next().unwrap_or(word);
         property.starts_with(['!', '&']).then_some(property)
     });
-    // The text of a block begins on the line after its header.
+    // A block scalar's text starts on the line after its header.
     let header = before.trim_end().lines().last().unwrap_or_default();
     let header = header.split(" #").next().and_then(|line| line.split_whitespace().last());
     let block = header.is_some_and(|word| word.starts_with(['|', '>']));

@@ -1,6 +1,6 @@
-//! Memory pressure on a node with instances: the rules that its user may set.
+//! The user-configurable policy for memory pressure on a node that runs instances.
 //!
-//! Owns their shape and which of them cannot be meant. What a node does about pressure is `stead-node`'s.
+//! This module defines and validates the policy. `stead-node` implements it.
 
 use crate::{
     cluster::EngineKind,
@@ -9,22 +9,22 @@ use crate::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// What a node does when memory runs out: it reclaims memory that instances do not use, moves instances, and stops instances,
-/// one step at a time and only while the pressure lasts.
+/// How a node responds to low memory. It first reclaims memory that instances are not using, then moves instances, then
+/// stops instances. It takes one step at a time, and only while the pressure lasts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Pressure {
-    /// Memory is short when less than this is available, at least 16MiB; 64MiB if absent.
+    /// The node is under pressure when less than this much memory is available. At least 16MiB; defaults to 64MiB.
     #[serde(default = "free")]
     pub free: Bytes,
-    /// Whether instances are moved to members with more memory before any is stopped; false if absent.
+    /// Whether to move instances to members with more free memory before stopping any. Defaults to false.
     #[serde(default, rename = "move")]
     pub moves: bool,
 }
 
-/// Enough for an engine to stop an instance with.
+/// Enough memory for the engine to stop an instance.
 const FREE: Bytes = Bytes::mib(64);
-/// With less the kernel has begun to kill. A smaller number is a mistake of the unit.
+/// Below this, the kernel's OOM killer acts first. A smaller value probably has the wrong unit.
 const LEAST_FREE: Bytes = Bytes::mib(16);
 
 fn free() -> Bytes {
@@ -38,30 +38,30 @@ impl Default for Pressure {
 }
 
 impl Pressure {
-    /// Whether a node with this much memory can keep `free`. If it is over half of it, instances would be stopped that do no
-    /// harm.
+    /// Returns whether `free` is at most half of `memory`. A higher threshold would stop instances unnecessarily.
     pub fn fits(&self, memory: Bytes) -> bool {
         self.free.0 <= memory.0 / 2
     }
 
-    /// What cannot be meant, for an engine on nodes of which the smallest has `memory`, if that is known. The error is (key, why).
+    /// Validates the policy for an engine. `memory` is the size of the smallest node, if known. The error is a key path
+    /// and a message.
     pub(crate) fn check(&self, kind: EngineKind, memory: Option<Bytes>) -> Result<(), (String, String)> {
         let fail = |key: &str, why: String| Err((format!("engine.pressure{key}"), why));
         if kind.is_none() {
-            return fail("", "there is no engine whose instances could be stopped".to_owned());
+            return fail("", "a pressure policy cannot be used when there is no engine".to_owned());
         }
         if kind.has_control_planes() {
-            return fail("", "is for Incus and LXD; Kubernetes evicts pods by itself".to_owned());
+            return fail("", "a pressure policy is for Incus and LXD only; Kubernetes has its own pod eviction".to_owned());
         }
         if self.free < LEAST_FREE {
             return fail(
                 ".free",
-                format!("{} is too little: write {LEAST_FREE} or more", Memory::Amount(self.free)),
+                format!("{} is too small; the minimum is {LEAST_FREE}", Memory::Amount(self.free)),
             );
         }
         match memory.filter(|memory| !self.fits(*memory)) {
             Some(memory) => {
-                fail(".free", format!("{} is over half of a node's memory of {memory}", self.free))
+                fail(".free", format!("{} is more than half of a node's memory ({memory})", self.free))
             }
             None => Ok(()),
         }

@@ -1,4 +1,5 @@
-//! Programs that a recipe adds to its base's packages: built from Go modules, downloaded, or taken from a path.
+//! Programs that a recipe installs in addition to its base packages. They are built from Go modules, downloaded or
+//! copied from a path.
 
 use crate::Digest;
 use schemars::JsonSchema;
@@ -6,77 +7,80 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_untagged::UntaggedEnumVisitor;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The folder that programs are put in when a recipe names none.
+/// The default installation directory for programs.
 pub const DEFAULT_FOLDER: &str = "/usr/local/bin";
 
-/// Programs from one source: exactly one of `go`, `url` and `path`. They are root's, with mode 0755.
+/// Programs to install from one source. Set exactly one of `go`, `url` and `path`. The files are owned by root and have
+/// mode 0755.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Programs {
-    /// Built from a Go module.
+    /// Build the programs from a Go module.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub go: Option<GoSource>,
-    /// Downloaded: an address with `https:` of one program, or, with `members`, of a tar (plain, gz, xz or zst).
+    /// Download the programs from this HTTPS URL. It is a single program, or a tar archive (plain, gz, xz or zst) if
+    /// `members` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub url: Option<String>,
-    /// SHA-256 of what is downloaded, in hexadecimal digits.
+    /// The SHA-256 checksum of the download, in hexadecimal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sha256: Option<String>,
-    /// A file or a folder of programs, relative to the recipe.
+    /// Copy the programs from this file or directory. The path is relative to the recipe.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    /// The files that are taken out of the tar or the folder. Of a folder all executable ones when this is empty.
+    /// The files to take from the archive or directory. For a directory, defaults to all executable files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Pick>,
-    /// Name of a single program; the last part of its address or path when absent.
+    /// The name to install a single program as. Defaults to the last component of its URL or path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Further names of a single program: symbolic links beside it.
+    /// Additional names for a single program, created as symlinks in the same directory.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub links: Vec<String>,
-    /// The folder they are put in; `/usr/local/bin` when absent.
+    /// The installation directory. Defaults to `/usr/local/bin`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
 }
 
-/// A Go module to build programs from: `dir`, or `module` with `version` and `sum`.
+/// A Go module to build programs from. Set either `dir`, or `module` with `version` and `sum`.
 ///
-/// Either way every byte that is compiled is pinned: by the `go.sum` in `dir`, or by `sum`, which covers the module's own
+/// In both cases, all sources are pinned: by the `go.sum` in `dir`, or by `sum`, which covers the module's own
 /// `go.sum`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GoSource {
-    /// A folder with `go.mod` and `go.sum`, relative to the recipe.
+    /// A local directory with `go.mod` and `go.sum`. The path is relative to the recipe.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dir: Option<String>,
-    /// Path of a published module, e.g. `github.com/containernetworking/plugins`.
+    /// The path of a published module, such as `github.com/containernetworking/plugins`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub module: Option<String>,
-    /// Its version, e.g. `v1.10.0`.
+    /// The module version, such as `v1.10.0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Its hash as `go.sum` has it: `h1:…`.
+    /// The module's checksum in `go.sum` format: `h1:…`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sum: Option<String>,
-    /// Main packages, each built into one program: relative to the module (`.`, `./cmd/x`), or by import path.
+    /// The main packages to build, one per program. Use a path relative to the module (`.`, `./cmd/x`) or an import
+    /// path.
     pub packages: Vec<Pick>,
-    /// Build tags.
+    /// Go build tags.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
-    /// Text variables set by the linker, `package.name: value`.
+    /// String variables for the linker to set, as `package.name: value`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub variables: BTreeMap<String, Variable>,
 }
 
-/// One program of several: a path, or a path with the name it gets.
+/// Selects one program from a source, optionally with a different name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Pick {
-    /// A Go package, or a file in a tar or folder.
+    /// A Go package, or a file in an archive or directory.
     pub path: String,
-    /// The program's name; the last part of `path` when absent.
+    /// The name to install the program as. Defaults to the last component of `path`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Further names: symbolic links beside it, for programs that act by the name they are called by.
+    /// Additional names, created as symlinks in the same directory. Use these for multi-call binaries.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub links: Vec<String>,
 }
@@ -90,7 +94,7 @@ impl Pick {
 impl<'de> Deserialize<'de> for Pick {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         UntaggedEnumVisitor::new()
-            .expecting("a path, or a path with \"name\" and \"links\"")
+            .expecting("a path, or a mapping with `path`, `name` and `links`")
             .string(|path| Ok(Self { path: path.to_owned(), name: None, links: Vec::new() }))
             .map(|keys| {
                 let PickKeys { path, name, links } = keys.deserialize()?;
@@ -100,16 +104,16 @@ impl<'de> Deserialize<'de> for Pick {
     }
 }
 
-/// [`Pick`] as a map.
+/// One program from a source, with options.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct PickKeys {
-    /// A Go package, or a file in a tar or folder.
+    /// A Go package, or a file in an archive or directory.
     path: String,
-    /// The program's name; the last part of `path` when absent.
+    /// The name to install the program as. Defaults to the last component of `path`.
     #[serde(default)]
     name: Option<String>,
-    /// Further names: symbolic links beside it, for programs that act by the name they are called by.
+    /// Additional names, created as symlinks in the same directory. Use these for multi-call binaries.
     #[serde(default)]
     links: Vec<String>,
 }
@@ -121,69 +125,69 @@ impl JsonSchema for Pick {
     fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
         let keys = generator.subschema_for::<PickKeys>();
         schemars::json_schema!({
-            "description": "One program of several: a path, or a path with the name it gets.",
+            "description": "One program from a source: a path, or a mapping that also sets its name and links.",
             "anyOf": [{ "type": "string" }, keys]
         })
     }
 }
 
-/// The value of a linker variable: a text, or the version of a module that is built in.
+/// The value of a linker variable: a string, or the version of a dependency.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Variable {
-    /// A text.
+    /// A literal string.
     Text(String),
-    /// A version out of go.mod.
+    /// A module version from go.mod.
     VersionOf(VersionOf),
 }
 
 impl<'de> Deserialize<'de> for Variable {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         UntaggedEnumVisitor::new()
-            .expecting("a text in quotes, or \"version_of\" with a module")
+            .expecting("a quoted string, or a mapping with `version_of`")
             .string(|text| Ok(Self::Text(text.to_owned())))
             .map(|keys| keys.deserialize().map(Self::VersionOf))
             .deserialize(deserializer)
     }
 }
 
-/// The version of a module, or a part of it.
+/// The version of a Go module, or one component of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VersionOf {
-    /// A module that go.mod requires.
+    /// The path of a module that go.mod requires.
     pub version_of: String,
-    /// The part that is taken; the whole (`v1.37.2`) when absent.
+    /// The version component to use. Defaults to the full version, such as `v1.37.2`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<VersionPart>,
 }
 
-/// A part of a version.
+/// A component of a version number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum VersionPart {
-    /// `1` of `v1.37.2`.
+    /// The major version: `1` for `v1.37.2`.
     Major,
-    /// `37` of `v1.37.2`.
+    /// The minor version: `37` for `v1.37.2`.
     Minor,
 }
 
-/// The names of one program in the image.
+/// The names that a program is installed under.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Placed<'a> {
-    /// Its name.
     pub name: &'a str,
-    /// Its other names.
+    /// Symlinks to the program.
     pub links: &'a [String],
 }
 
 impl Programs {
-    /// The folder they are put in, absolute.
+    /// Returns the absolute installation directory.
     pub fn folder(&self) -> &str {
         self.to.as_deref().unwrap_or(DEFAULT_FOLDER)
     }
 
-    /// The source's name in steps and messages: the last part of its folder, module, address or path.
+    /// Returns a label for progress output and error messages: the last component of the source's directory, module,
+    /// URL or path.
     pub fn label(&self) -> &str {
         let go = self.go.as_ref();
         let of = go
@@ -195,14 +199,15 @@ impl Programs {
         last_part(of)
     }
 
-    /// The programs that the recipe names, in its order. The names in a folder without `members` are not known here.
+    /// Returns the programs that the recipe names, in order. The contents of a directory without `members` are not
+    /// known at this point.
     pub fn placed(&self) -> Vec<Placed<'_>> {
         match &self.go {
             Some(go) => go
                 .packages
                 .iter()
                 .map(|pick| match (&pick.name, pick.path.as_str()) {
-                    // The module itself.
+                    // The root package is named after the module.
                     (None, "." | "./") => Placed { name: self.label(), links: &pick.links },
                     _ => pick.placed(),
                 })
@@ -218,41 +223,41 @@ impl Programs {
         }
     }
 
-    /// The rules between keys; the error is (key, why).
+    /// Validates the combination of keys. The error is a key and a message.
     pub(crate) fn check(&self) -> Result<(), (String, String)> {
         let err = |key: &str, why: String| Err((key.to_owned(), why));
         let ways = [self.go.is_some(), self.url.is_some(), self.path.is_some()];
         if ways.iter().filter(|w| **w).count() != 1 {
-            return err("", "needs exactly one of \"go\", \"url\" and \"path\"".into());
+            return err("", "set exactly one of `go`, `url` and `path`".into());
         }
         if let Some(url) = &self.url {
             check_url(url).map_err(|why| ("url".to_owned(), why))?;
             if self.sha256.is_none() {
-                return err("sha256", "is missing: a download is used only if it has this digest".into());
+                return err("sha256", "a checksum is required for downloads".into());
             }
         }
         if let Some(sum) = &self.sha256 {
             if self.url.is_none() {
-                return err("sha256", "goes with \"url\"".into());
+                return err("sha256", "a checksum is valid only with `url`".into());
             }
             if format!("sha256:{sum}").parse::<Digest>().is_err() {
-                return err("sha256", format!("{sum:?} is not 64 hexadecimal digits in lower case"));
+                return err("sha256", format!("{sum:?} is not 64 lowercase hexadecimal digits"));
             }
         }
         if let Some(go) = &self.go {
             if !self.members.is_empty() {
-                return err("members", "goes with \"url\" or \"path\"; a Go module has \"packages\"".into());
+                return err("members", "this key is valid only with `url` or `path`; use `packages` for a Go module".into());
             }
             go.check().map_err(|(key, why)| (format!("go.{key}"), why))?;
         }
         if let Some(path) = &self.path
             && !is_path(path)
         {
-            return err("path", format!("{path:?} is not a path"));
+            return err("path", format!("{path:?} is not valid; it must have 1 to 4095 bytes and no control characters"));
         }
         for (key, set) in [("name", self.name.is_some()), ("links", !self.links.is_empty())] {
             if set && (self.go.is_some() || !self.members.is_empty()) {
-                let why = "is for a single program; write it beside each one's \"path\"";
+                let why = "this key is valid only for a single program; set it next to each entry's `path` instead";
                 return err(key, why.into());
             }
         }
@@ -272,7 +277,7 @@ impl Programs {
         for placed in self.placed() {
             for name in std::iter::once(placed.name).chain(placed.links.iter().map(String::as_str)) {
                 if !is_name(name) {
-                    return err("name", format!("{name:?} is not a program's name"));
+                    return err("name", format!("{name:?} is not a valid program name"));
                 }
             }
         }
@@ -285,27 +290,28 @@ impl GoSource {
         let err = |key: &str, why: String| Err((key.to_owned(), why));
         match (&self.dir, &self.module) {
             (Some(_), Some(_)) | (None, None) => {
-                return err("dir", "needs exactly one of \"dir\" and \"module\"".into());
+                return err("dir", "set exactly one of `dir` and `module`".into());
             }
             (Some(dir), None) => {
                 if self.version.is_some() || self.sum.is_some() {
                     return err(
                         "dir",
-                        "has its versions in go.mod and go.sum: no \"version\" and no \"sum\"".into(),
+                        "`version` and `sum` cannot be used with `dir`, which takes its versions from go.mod and go.sum".into(),
                     );
                 }
                 if !is_path(dir) {
-                    return err("dir", format!("{dir:?} is not a path"));
+                    return err("dir", format!("{dir:?} is not a valid path"));
                 }
             }
             (None, Some(module)) => {
                 if !is_import_path(module) {
-                    return err("module", format!("{module:?} is not a module's path"));
+                    return err("module", format!("{module:?} is not a valid module path"));
                 }
                 let version = self.version.as_deref().unwrap_or_default();
                 if !is_version(version) {
                     let why =
-                        format!("{version:?} is not a version as v1.2.3: branches and \"latest\" change");
+                        format!("{version:?} is not a fixed version such as v1.2.3; branches and \"latest\" are \
+                         not reproducible");
                     return err("version", why);
                 }
                 if let Some(sum) = &self.sum
@@ -313,26 +319,26 @@ impl GoSource {
                 {
                     return err(
                         "sum",
-                        format!("{sum:?} is not a hash as go.sum has it (h1: and 44 characters)"),
+                        format!("{sum:?} is not a go.sum hash; expected h1: followed by 44 characters"),
                     );
                 }
             }
         }
         if self.packages.is_empty() {
-            return err("packages", "is empty: it lists the main packages to build".into());
+            return err("packages", "the list is empty; add the main packages to build".into());
         }
         for pick in &self.packages {
             let local = pick.path == "." || pick.path.starts_with("./");
             let inside = pick.path.split('/').all(|p| p != ".." && p != "...");
             if !inside || !(local || is_import_path(&pick.path)) {
                 let why =
-                    format!("{:?} is neither relative to the module (./cmd/x) nor an import path", pick.path);
+                    format!("{:?} must be relative to the module (./cmd/x) or an import path", pick.path);
                 return err("packages", why);
             }
         }
         let word = |b: u8| b.is_ascii_alphanumeric() || b"_.".contains(&b);
         if let Some(bad) = self.tags.iter().find(|t| t.is_empty() || !t.bytes().all(word)) {
-            return err("tags", format!("{bad:?} is not a build tag"));
+            return err("tags", format!("{bad:?} is not a valid build tag"));
         }
         for (name, value) in &self.variables {
             let named = name.rsplit_once('.').is_some_and(|(package, variable)| {
@@ -343,17 +349,17 @@ impl GoSource {
             if !named {
                 return err(
                     "variables",
-                    format!("{name:?} is not a package with a variable, as main.version"),
+                    format!("{name:?} is not a package-qualified variable such as main.version"),
                 );
             }
-            // The linker's arguments travel as one text; with neither quotes nor blanks there is nothing to quote.
+            // Linker flags are passed as one string, so reject anything that would need quoting.
             let plain = |b: u8| b.is_ascii_graphic() && !b"'\"\\".contains(&b);
             match value {
                 Variable::Text(text) if !text.bytes().all(plain) => {
-                    return err("variables", format!("{name}: {text:?} has blanks, quotes or other signs"));
+                    return err("variables", format!("the value {text:?} of {name} must be printable ASCII without spaces, quotes or backslashes"));
                 }
                 Variable::VersionOf(of) if !is_import_path(&of.version_of) => {
-                    return err("variables", format!("{name}: {:?} is not a module's path", of.version_of));
+                    return err("variables", format!("variable {name}: {:?} is not a valid module path", of.version_of));
                 }
                 _ => {}
             }
@@ -362,11 +368,10 @@ impl GoSource {
     }
 }
 
-/// Checks each source, and that no two programs have the same path. `taken` maps paths of other parts of the recipe to
-/// their key. The error is (index, key, why).
+/// Validates each source, and checks that no two programs are installed at the same path.
 ///
-/// # Errors
-/// The first entry that breaks one.
+/// `taken` maps the paths that other parts of the recipe use to their key. The error is the source's index, a key and a
+/// message.
 pub fn check_all(all: &[Programs], taken: &BTreeMap<String, String>) -> Result<(), (usize, String, String)> {
     let mut seen = BTreeSet::new();
     for (n, programs) in all.iter().enumerate() {
@@ -375,10 +380,10 @@ pub fn check_all(all: &[Programs], taken: &BTreeMap<String, String>) -> Result<(
             for name in std::iter::once(placed.name).chain(placed.links.iter().map(String::as_str)) {
                 let path = image_path(programs.folder(), name);
                 if let Some(what) = taken.get(&path) {
-                    return Err((n, "name".into(), format!("{path} is also in {what}")));
+                    return Err((n, "name".into(), format!("{path} is also listed in {what}")));
                 }
                 if !seen.insert(path.clone()) {
-                    return Err((n, "name".into(), format!("{path} is there twice")));
+                    return Err((n, "name".into(), format!("{path} is installed twice")));
                 }
             }
         }
@@ -386,8 +391,8 @@ pub fn check_all(all: &[Programs], taken: &BTreeMap<String, String>) -> Result<(
     Ok(())
 }
 
-/// An absolute path in the image, without empty parts and `.`, and as it is on a root whose `/bin`, `/sbin` and `/lib` are
-/// links into `/usr`.
+/// Returns the normalized absolute path of a file in the image. `/bin`, `/sbin` and `/lib` are resolved to their `/usr`
+/// equivalents.
 pub fn image_path(folder: &str, name: &str) -> String {
     let mut parts =
         folder.split('/').chain(name.split('/')).filter(|p| !p.is_empty() && *p != ".").peekable();
@@ -395,7 +400,7 @@ pub fn image_path(folder: &str, name: &str) -> String {
     parts.fold(if merged { "/usr".to_owned() } else { String::new() }, |path, part| path + "/" + part)
 }
 
-/// The last part of a path, an address or a Go package, where `/v2` at the end is a module's major version.
+/// Returns the last component of a path, URL or Go package, skipping a major version suffix such as `/v2`.
 fn last_part(path: &str) -> &str {
     let major =
         |p: &str| p.strip_prefix('v').is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()));
@@ -418,7 +423,8 @@ fn is_path(path: &str) -> bool {
     !path.is_empty() && path.len() < 4096 && !path.chars().any(char::is_control)
 }
 
-/// A module's or package's path: parts of letters, digits and `-._~`, none of them `.` or `..`.
+/// Returns whether `path` is a valid Go import path: components of letters, digits and `-._~` that do not start with
+/// `.` or `-`.
 fn is_import_path(path: &str) -> bool {
     let sign = |b: u8| b.is_ascii_alphanumeric() || b"-._~".contains(&b);
     path.len() < 1024
@@ -441,18 +447,18 @@ fn is_sum(sum: &str) -> bool {
 
 fn check_url(url: &str) -> Result<(), String> {
     let Some(rest) = url.strip_prefix("https://") else {
-        return Err(format!("{url:?} does not begin with https://"));
+        return Err(format!("{url:?} must start with https://"));
     };
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
     if host.contains('@') {
-        return Err("has a user or password in it, which would be in the image's recipe".into());
+        return Err("the URL must not contain credentials, because the recipe is stored with the image".into());
     }
     if host.is_empty()
         || host.starts_with(':')
         || url.len() > 4096
         || !url.bytes().all(|b| b.is_ascii_graphic())
     {
-        return Err(format!("{url:?} is not an address"));
+        return Err(format!("{url:?} is not a valid URL"));
     }
     Ok(())
 }
@@ -500,51 +506,51 @@ mod tests {
         for (programs, expected) in [
             (
                 "- {path: a}\n- {to: /x}\n".to_owned(),
-                "r.yaml:6:3: programs[1]: needs exactly one of \"go\", \"url\" and \"path\"",
+                "r.yaml:6:3: programs[1]: set exactly one of `go`, `url` and `path`",
             ),
-            (format!("- {{path: a, {url}}}\n"), "r.yaml:5:3: programs[0]: needs exactly one"),
+            (format!("- {{path: a, {url}}}\n"), "r.yaml:5:3: programs[0]: set exactly one"),
             (
                 "- {path: a}\n- {url: \"http://h/a\"}\n".into(),
-                "r.yaml:6:3: programs[1].url: \"http://h/a\" does not begin with https://",
+                "r.yaml:6:3: programs[1].url: \"http://h/a\" must start with https://",
             ),
-            ("- {url: \"https://u:p@h/a\"}\n".into(), "has a user or password"),
-            ("- {url: \"https://h/a\"}\n".into(), "programs[0].sha256: is missing"),
-            ("- {url: \"https://h/a\", sha256: AB}\n".into(), "is not 64 hexadecimal digits"),
+            ("- {url: \"https://u:p@h/a\"}\n".into(), "must not contain credentials"),
+            ("- {url: \"https://h/a\"}\n".into(), "programs[0].sha256: a checksum is required"),
+            ("- {url: \"https://h/a\", sha256: AB}\n".into(), "is not 64 lowercase hexadecimal digits"),
             (
                 format!("- {{go: {{dir: d, module: a.b/c, {go}}}}}\n"),
-                "programs[0].go.dir: needs exactly one of \"dir\" and \"module\"",
+                "programs[0].go.dir: set exactly one of `dir` and `module`",
             ),
             (
                 format!("- {{go: {{module: a.b/c, version: latest, {go}}}}}\n"),
-                "\"latest\" is not a version as v1.2.3",
+                "\"latest\" is not a fixed version such as v1.2.3",
             ),
             (
                 format!("- {{go: {{module: a.b/c, version: v1.0.0, sum: x, {go}}}}}\n"),
-                "is not a hash as go.sum has it",
+                "is not a go.sum hash",
             ),
             (
                 "- {go: {dir: d, packages: [-x]}}\n".into(),
-                "is neither relative to the module (./cmd/x) nor an import path",
+                "must be relative to the module (./cmd/x) or an import path",
             ),
-            ("- {go: {dir: d, packages: [./...]}}\n".into(), "is neither relative to the module"),
-            ("- {go: {dir: d, packages: []}}\n".into(), "programs[0].go.packages: is empty"),
+            ("- {go: {dir: d, packages: [./...]}}\n".into(), "must be relative to the module"),
+            ("- {go: {dir: d, packages: []}}\n".into(), "programs[0].go.packages: the list is empty"),
             (
                 format!("- {{go: {{dir: d, variables: {{main.v: \"a b\"}}, {go}}}}}\n"),
-                "has blanks, quotes or other signs",
+                "without spaces, quotes or backslashes",
             ),
             (
                 format!("- {{go: {{dir: d, variables: {{-X: a}}, {go}}}}}\n"),
-                "is not a package with a variable",
+                "is not a package-qualified variable",
             ),
             (format!("- {{{url}, to: usr/bin}}\n"), "programs[0].to: \"usr/bin\" must be an absolute path"),
-            (format!("- {{{url}, name: a/b}}\n"), "\"a/b\" is not a program's name"),
+            (format!("- {{{url}, name: a/b}}\n"), "\"a/b\" is not a valid program name"),
             (format!("- {{{url}, members: [../x]}}\n"), "must be a relative path without \"..\""),
-            (format!("- {{{url}, members: [x], name: y}}\n"), "is for a single program"),
+            (format!("- {{{url}, members: [x], name: y}}\n"), "valid only for a single program"),
             (
                 format!("- {{{url}}}\n- {{{url}, name: b, links: [a]}}\n"),
-                "r.yaml:6:3: programs[1].name: /usr/local/bin/a is there twice",
+                "r.yaml:6:3: programs[1].name: /usr/local/bin/a is installed twice",
             ),
-            (format!("- {{{url}, to: /usr/bin, name: taken}}\n"), "/usr/bin/taken is also in \"files\""),
+            (format!("- {{{url}, to: /usr/bin, name: taken}}\n"), "/usr/bin/taken is also listed in \"files\""),
             ("- {pat: a}\n".into(), "did you mean \"path\"?"),
         ] {
             let error = recipe(&programs).unwrap_err();

@@ -1,20 +1,19 @@
-//! Rates: how much may pass in how long.
+//! Token-bucket rate limits for disks, network interfaces and other devices.
 
 use crate::{Bytes, machine::WordError};
 use serde::{Deserialize, Serialize};
 
-/// The longest time that a rate is counted over, ms: an hour.
+/// The maximum refill period: one hour, in milliseconds.
 const LONGEST_MS: u64 = 3_600_000;
 
-/// An amount for each stretch of time: a bucket that holds the amount, and is filled again within that time.
+/// A token bucket that holds `amount` tokens and refills completely in `period_ms`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rate {
-    /// Bytes or operations.
+    /// The bucket size, in bytes or operations.
     pub amount: u64,
-    /// Within this time.
     pub period_ms: u64,
-    /// What may pass beforehand, once.
+    /// A one-time burst that is allowed before the limit applies.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub burst: u64,
 }
@@ -23,19 +22,19 @@ fn is_zero(n: &u64) -> bool {
     *n == 0
 }
 
-/// What a rate counts, which decides how it is written.
+/// The unit of a rate, which determines its text format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Counted {
-    /// `10MiB/s`.
+    /// Written as `10MiB/s`.
     Bytes,
-    /// `500/s`.
+    /// Written as `500/s`.
     Operations,
 }
 
 impl Counted {
     fn read(self, text: &str) -> Option<u64> {
         match self {
-            // `10Mb/s` may mean bits.
+            // Reject `10Mb/s`, which could mean bits.
             Self::Bytes if text.trim_end().ends_with('b') && !text.trim_end().ends_with("ib") => None,
             Self::Bytes => text.parse::<Bytes>().ok().map(|bytes| bytes.0),
             Self::Operations => text.parse().ok(),
@@ -50,18 +49,16 @@ impl Counted {
 }
 
 impl Rate {
-    /// Reads `AMOUNT[/TIME][+BURST]`. The time is `s`, or a number of `s` or `ms`; a second when absent.
-    ///
-    /// # Errors
-    /// It is none, or stops everything.
+    /// Parses `AMOUNT[/PERIOD][+BURST]`. The period is `s`, or a number followed by `s` or `ms`, and defaults to one
+    /// second. A zero amount is rejected.
     pub fn parse(text: &str, counted: Counted) -> Result<Self, WordError> {
         let bad = || {
             let example = match counted {
-                Counted::Bytes => "10MiB/s, or 1MiB/100ms+8MiB with a burst of 8MiB beforehand",
-                Counted::Operations => "500/s, or 50/100ms+1000 with a burst of 1000 beforehand",
+                Counted::Bytes => "10MiB/s, or 1MiB/100ms+8MiB for an initial burst of 8MiB",
+                Counted::Operations => "500/s, or 50/100ms+1000 for an initial burst of 1000",
             };
             let text: String = text.chars().take(40).collect();
-            WordError::new(format!("{text:?} is no rate; write one as {example}"))
+            WordError::new(format!("invalid rate limit {text:?}; expected a value such as {example}"))
         };
         let (rate, burst) = text.split_once('+').map_or((text, None), |(rate, burst)| (rate, Some(burst)));
         let (amount, period) = rate.split_once('/').unwrap_or((rate, "s"));
@@ -81,7 +78,7 @@ impl Rate {
         Ok(Self { amount, period_ms, burst })
     }
 
-    /// As [`Rate::parse`] reads it.
+    /// Formats the rate in the syntax that [`Rate::parse`] accepts.
     pub fn text(self, counted: Counted) -> String {
         let period = match self.period_ms {
             1000 => "s".to_owned(),
@@ -92,27 +89,27 @@ impl Rate {
         format!("{}/{period}{burst}", counted.write(self.amount))
     }
 
-    /// The average within a second, at least 1.
+    /// Returns the average rate per second, with a minimum of 1.
     pub fn per_second(self) -> u64 {
         let second = u128::from(self.amount) * 1000 / u128::from(self.period_ms.max(1));
         u64::try_from(second).unwrap_or(u64::MAX).max(1)
     }
 }
 
-/// What may pass through a device.
+/// The rate limits of a device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Limits {
-    /// Bytes.
+    /// The bandwidth limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<Rate>,
-    /// Operations: requests of a disk, packets of an interface.
+    /// The limit on disk requests or network packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ops: Option<Rate>,
 }
 
 impl Limits {
-    /// Whether everything may pass.
+    /// Returns whether no limit is set.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }

@@ -1,4 +1,4 @@
-//! The recipe: YAML that says what an image contains.
+//! The recipe, a YAML file that describes the contents of an image.
 
 use crate::{
     cluster::EngineKind,
@@ -13,84 +13,87 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_untagged::UntaggedEnumVisitor;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the recipe makes.
+/// The type of image that a recipe builds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum RecipeKind {
-    /// An image for a machine: kernel, initrd, layers.
+    /// A bootable node image with a kernel, an initrd and root filesystem layers.
     #[default]
     Node,
-    /// An image for system containers on Incus and LXD: metadata and rootfs.
+    /// A system container image for Incus and LXD.
     Instance,
-    /// An image for application containers: the tar of an OCI layout.
+    /// An OCI container image.
     Container,
 }
 
-/// What an image contains. Paths in it are relative to the recipe's own folder.
+/// A recipe, which describes the contents of an image. Relative paths are resolved against the recipe's directory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub struct Recipe {
-    /// Name of the image.
+    /// The name of the image.
     pub name: ImageName,
-    /// What it is for: `node` (the default), `instance` or `container`.
+    /// The type of image: `node`, `instance` or `container`. Defaults to `node`.
     #[serde(default)]
     pub kind: RecipeKind,
-    /// One line for `stead image ls`.
+    /// A one-line description, shown by `stead image ls`.
     #[serde(default)]
     pub description: Option<String>,
     /// The root filesystem to start from.
     pub base: Base,
-    /// The kernel, for node images. Without one the image runs only as a namespace machine.
+    /// The kernel for a node image. An image without a kernel can run only on the namespace backend.
     #[serde(default)]
     pub kernel: Option<Kernel>,
-    /// Programs besides the base's packages: built from Go modules, downloaded, or taken from a path.
+    /// Programs to install in addition to the base packages. They are built from Go modules, downloaded or copied from
+    /// a path.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub programs: Vec<Programs>,
-    /// Overlays baked in, in order: a directory, a tar, or a directory with an executable `tar` script.
+    /// Overlays to build into the image, in order. Each is a directory, a tar archive, or a directory with an
+    /// executable `tar` script.
     #[serde(default)]
     pub overlays: Vec<OverlaySource>,
-    /// Single files.
+    /// Individual files, directories and symlinks to add.
     #[serde(default)]
     pub files: Vec<File>,
-    /// Container images that the node's container runtime imports at boot, for node images.
+    /// Container images to preload into the node's container runtime at boot. Node images only.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub images: Vec<ImageSource>,
-    /// Images of the store that a container image carries, for the `stead` in it.
+    /// Images from the local store to embed in a container image, for use by the `stead` binary inside it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub carries: Vec<ImageName>,
-    /// What a runtime does with it, for container images.
+    /// The runtime configuration of a container image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<ContainerConfig>,
-    /// What the node does with it; a recipe writes these keys at its top level.
+    /// The node's system settings. In a recipe, these keys are written at the top level.
     #[serde(flatten, skip_deserializing)]
     #[schemars(!skip_deserializing)]
     pub system: SystemSpec,
 }
 
-/// What a node does besides booting: baked into an image as `/usr/lib/stead/system.json`, and added to by a node spec.
+/// A node's system settings. They are built into the image as `/usr/lib/stead/system.json`, and the node spec can
+/// extend them.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
 pub struct SystemSpec {
-    /// Hostname when the node spec gives none.
+    /// The hostname to use if the node spec does not set one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
-    /// Kernel parameters, dotted: `vm.max_map_count: "262144"`.
+    /// Kernel parameters (sysctls) in dotted form, such as `vm.max_map_count: "262144"`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sysctl: BTreeMap<String, Scalar>,
-    /// Commands run once at each boot, one after the other, before any service.
+    /// Commands to run once at each boot, in order, before any service starts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub onboot: Vec<Onboot>,
-    /// Supervised services.
+    /// Long-running services to supervise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<Service>,
-    /// Disks to format (only when without any signature) and mount.
+    /// Rules for formatting and mounting disks. Only blank disks are formatted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub disks: Vec<DiskRule>,
-    /// The engine this image carries.
+    /// The engine that the image contains.
     #[serde(default, skip_serializing_if = "EngineKind::is_none")]
     pub engine: EngineKind,
 }
 
-/// A sysctl's value: any scalar, as it was written.
+/// A scalar value, such as a sysctl's, preserved exactly as written.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Scalar(pub String);
@@ -104,52 +107,52 @@ impl JsonSchema for Scalar {
     }
 }
 
-/// How a runtime starts a container image.
+/// The runtime configuration of a container image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(deny_unknown_fields)]
 pub struct ContainerConfig {
-    /// Names in a runtime or registry, e.g. `registry.example/pause:3.10`; `localhost/<name>:latest` when empty.
+    /// The image's references, such as `registry.example/pause:3.10`. Defaults to `localhost/<name>:latest`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
-    /// The program and its first arguments.
+    /// The program to run and its fixed arguments.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub entrypoint: Vec<String>,
-    /// Arguments that the user of the image may replace.
+    /// Default arguments, which the image's user can override.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub command: Vec<String>,
-    /// Environment; `PATH` has a value when this has none.
+    /// Environment variables. `PATH` gets a default value if it is not set.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
-    /// User, and group if wanted: `65534` or `65534:65534`. Root when absent.
+    /// The user and optional group to run as, such as `65534` or `65534:65534`. Defaults to root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Working directory; `/` when absent.
+    /// The working directory. Defaults to `/`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub working_directory: Option<String>,
-    /// The signal that stops it, e.g. `SIGQUIT`; `SIGTERM` when absent.
+    /// The signal that stops the container, such as `SIGQUIT`. Defaults to `SIGTERM`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<String>,
 }
 
 impl ContainerConfig {
-    /// The rules between keys; the error is (key, why).
+    /// Validates the configuration. The error is a key path and a message.
     fn check(&self) -> Result<(), (String, String)> {
         let err = |key: &str, why: String| Err((format!("container.{key}"), why));
         for name in &self.names {
             let full = name.parse::<Reference>().map_err(|why| ("container.names".to_owned(), why))?;
             if full.digest.is_some() || full.to_string() != *name {
-                return err("names", format!("{name:?} is not an image's name (registry/name:tag)"));
+                return err("names", format!("{name:?} is not a fully qualified image reference; expected registry/name:tag"));
             }
         }
         let word = |w: &String| !w.contains('\0');
         if !self.entrypoint.iter().chain(&self.command).all(word)
             || self.entrypoint.first().is_some_and(String::is_empty)
         {
-            return err("entrypoint", "is not an argument vector".into());
+            return err("entrypoint", "the program name must not be empty, and arguments must not contain NUL bytes".into());
         }
         for (name, value) in &self.environment {
             if name.is_empty() || name.contains(['=', '\0']) || !word(value) {
-                return err("environment", format!("{name:?} is no variable"));
+                return err("environment", format!("{name:?} is not a valid variable name, or its value contains a NUL byte"));
             }
         }
         if let Some(dir) = &self.working_directory
@@ -161,26 +164,26 @@ impl ContainerConfig {
     }
 }
 
-/// Where the root filesystem comes from: exactly one.
+/// The source of the root filesystem. Set exactly one key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum Base {
-    /// Debian packages, by mmdebstrap.
+    /// Install Debian packages with mmdebstrap.
     Debian(Debian),
-    /// A root filesystem as a tar file (plain, gz, xz or zst).
+    /// Unpack a tar archive (plain, gz, xz or zst).
     Tar(String),
-    /// An OCI image layout (a folder or its tar), or what `docker save` writes.
+    /// Unpack an OCI image layout (a directory or tar archive), or an archive from `docker save`.
     Oci(OciBase),
-    /// Nothing: the recipe's programs and files are all there is. For container images.
+    /// Start from an empty filesystem. Container images only.
     Scratch,
 }
 
-/// An OCI image: a path, or a path with the image that is meant when there are several.
+/// An OCI image: a path, and optionally a reference that selects one of several images.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct OciBase {
-    /// The layout's folder or tar.
+    /// The directory or tar archive that contains the OCI layout.
     pub path: String,
-    /// A tag, or the digest of a manifest or an index. Without it the layout has one image for this architecture.
+    /// A tag, or the digest of a manifest or index. Required if the layout has several images for this architecture.
     #[serde(rename = "ref", skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
 }
@@ -188,7 +191,7 @@ pub struct OciBase {
 impl<'de> Deserialize<'de> for OciBase {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         UntaggedEnumVisitor::new()
-            .expecting("a layout's path, or its path with \"ref\"")
+            .expecting("the path of an OCI layout, or a mapping with `path` and `ref`")
             .string(|path| Ok(Self { path: path.to_owned(), reference: None }))
             .map(|keys| {
                 let OciKeys { path, reference } = keys.deserialize()?;
@@ -198,13 +201,13 @@ impl<'de> Deserialize<'de> for OciBase {
     }
 }
 
-/// [`OciBase`] as a map.
+/// An OCI layout and the image to select from it.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct OciKeys {
-    /// The layout's folder or tar.
+    /// The directory or tar archive that contains the OCI layout.
     path: String,
-    /// A tag, or the digest of a manifest or an index. Without it the layout has one image for this architecture.
+    /// A tag, or the digest of a manifest or index. Required if the layout has several images for this architecture.
     #[serde(default, rename = "ref")]
     reference: Option<String>,
 }
@@ -216,49 +219,49 @@ impl JsonSchema for OciBase {
     fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
         let keys = generator.subschema_for::<OciKeys>();
         schemars::json_schema!({
-            "description": "An OCI image: a path, or a path with the image that is meant when there are several.",
+            "description": "An OCI image: a path, or a mapping with a path and a reference that selects one of several images.",
             "anyOf": [{ "type": "string" }, keys]
         })
     }
 }
 
-/// A Debian base.
+/// A root filesystem built from Debian packages.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Debian {
-    /// Suite: `bookworm`, `trixie`, …
+    /// The Debian suite, such as `bookworm` or `trixie`.
     pub suite: String,
-    /// Packages beyond the minimal set, by name.
+    /// The packages to install in addition to the minimal system.
     #[serde(default)]
     pub packages: Vec<String>,
-    /// Mirror; absent means Debian's own.
+    /// The URL of a Debian mirror. Defaults to the official Debian archive.
     #[serde(default)]
     pub mirror: Option<String>,
-    /// Day or instant of Debian's snapshot archive to pin to, e.g. `20261101T000000Z`.
+    /// A date or timestamp in the Debian snapshot archive to pin package versions to, such as `20261101T000000Z`.
     #[serde(default)]
     pub snapshot: Option<String>,
-    /// Components; `main` when empty.
+    /// The archive components to use. Defaults to `main`.
     #[serde(default)]
     pub components: Vec<String>,
-    /// Debian's essential packages are installed as well. Without them the named packages are only unpacked: for
-    /// containers of a few programs.
+    /// Whether to install Debian's essential packages. If false, the listed packages are only unpacked, which suits
+    /// minimal container images. Defaults to true.
     #[serde(default = "yes", skip_serializing_if = "Clone::clone")]
     pub essential: bool,
 }
 
 impl Debian {
-    /// An archive without packages, for what only downloads from it.
+    /// Describes a Debian archive with no packages selected, for callers that only download from it.
     ///
     /// # Errors
-    /// The suite has no suite's name, or the mirror no address's form.
+    /// Fails if the suite name or the mirror URL is malformed.
     pub fn archive(suite: &str, mirror: Option<&str>) -> Result<Self, String> {
         if !is_debian_word(suite) {
-            return Err(format!("{suite:?} is not a suite's name"));
+            return Err(format!("{suite:?} is not a valid Debian suite name"));
         }
         if let Some(bad) =
             mirror.filter(|m| !m.contains("://") || m.starts_with('-') || m.contains(char::is_whitespace))
         {
-            return Err(format!("{bad:?} is not an address"));
+            return Err(format!("{bad:?} is not a valid mirror URL"));
         }
         Ok(Self {
             suite: suite.to_owned(),
@@ -271,7 +274,7 @@ impl Debian {
     }
 }
 
-/// Whether it can stand for a package, suite or component.
+/// Returns whether `text` is a valid package, suite or component name.
 fn is_debian_word(text: &str) -> bool {
     !text.is_empty()
         && !text.starts_with('-')
@@ -282,34 +285,35 @@ fn yes() -> bool {
     true
 }
 
-/// Says which keys of [`Kernel`] exclude each other.
-pub const KERNELS: &str = "needs exactly one of \"package\", \"path\", \"image\" and \"build\"";
+/// The error message for a [`Kernel`] that does not set exactly one source.
+pub const KERNELS: &str = "set exactly one of `package`, `path`, `image` and `build`";
 
-/// A kernel for node images: exactly one of `package`, `path`, `image` and `build`.
+/// The kernel of a node image. Set exactly one of `package`, `path`, `image` and `build`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Kernel {
-    /// A Debian package (or metapackage) name, e.g. `linux-image-cloud-amd64`.
+    /// The name of a Debian kernel package or metapackage, such as `linux-image-cloud-amd64`.
     #[serde(default)]
     pub package: Option<String>,
-    /// A bzImage or an ELF vmlinux.
+    /// The path of a bzImage or an ELF vmlinux.
     #[serde(default)]
     pub path: Option<String>,
-    /// With `path`: the folder that holds `lib/modules/<release>`, when the kernel has modules.
+    /// The directory that contains `lib/modules/<release>`. Use it with `path` if the kernel has modules.
     #[serde(default)]
     pub modules_path: Option<String>,
-    /// Another image of the store, which has one.
+    /// The name of another image in the local store whose kernel to reuse.
     #[serde(default)]
     pub image: Option<ImageName>,
-    /// Built from Debian's source: `minimal`, `full`, or files with options, as `stead kernel build` takes them.
+    /// Build the kernel from Debian's source with this configuration: `minimal`, `full` or configuration fragment
+    /// files, as for `stead kernel build`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub build: Option<KernelConfig>,
-    /// Modules put into the initrd (with what they depend on) besides those every node needs.
+    /// Additional kernel modules to include in the initrd. Their dependencies are added automatically.
     #[serde(default)]
     pub initrd_modules: Vec<String>,
 }
 
-/// Parts of a kernel's configuration, later ones over earlier ones: one, or a list.
+/// Kernel configuration fragments. Later fragments override earlier ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct KernelConfig(pub Vec<String>);
@@ -317,7 +321,7 @@ pub struct KernelConfig(pub Vec<String>);
 impl<'de> Deserialize<'de> for KernelConfig {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         UntaggedEnumVisitor::new()
-            .expecting("a part of a kernel's configuration, or a list of them")
+            .expecting("a kernel configuration fragment or a list of fragments")
             .string(|part| Ok(Self(vec![part.to_owned()])))
             .seq(|parts| parts.deserialize().map(Self))
             .deserialize(deserializer)
@@ -330,58 +334,59 @@ impl JsonSchema for KernelConfig {
     }
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
         schemars::json_schema!({
-            "description": "Parts of a kernel's configuration, later ones over earlier ones: one, or a list.",
+            "description": "A kernel configuration fragment, or a list of fragments in which later ones override earlier ones.",
             "anyOf": [{ "type": "string" }, { "type": "array", "items": { "type": "string" } }]
         })
     }
 }
 
-/// An overlay: a path, or a path with the environment and siblings an xcluster-style `tar` script wants.
+/// An overlay: a path, or a mapping with options for an xcluster-style `tar` script.
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum OverlaySource {
-    /// Just the path.
+    /// The path of the overlay.
     Path(String),
-    /// With options.
+    /// An overlay with options.
     Full(OverlayOptions),
 }
 
 impl<'de> Deserialize<'de> for OverlaySource {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         UntaggedEnumVisitor::new()
-            .expecting("an overlay's path, or its path with options")
+            .expecting("the path of an overlay, or a mapping with `path` and options")
             .string(|path| Ok(Self::Path(path.to_owned())))
             .map(|options| options.deserialize().map(Self::Full))
             .deserialize(deserializer)
     }
 }
 
-/// Options of an overlay.
+/// An overlay and its options.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OverlayOptions {
-    /// Directory, tar file, or directory with an executable `tar` script.
+    /// A directory, a tar archive, or a directory with an executable `tar` script.
     pub path: String,
-    /// Environment of the script, e.g. `SETUP: ipv6`. It sees nothing else but PATH, HOME, and LANG.
+    /// Environment variables for the script, such as `SETUP: ipv6`. Only PATH, HOME and LANG are inherited.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
-    /// Paths outside the overlay that the script reads: changed content means a new layer.
+    /// Paths outside the overlay that the script reads. The layer is rebuilt when their contents change.
     #[serde(default)]
     pub inputs: Vec<String>,
-    /// Folders of other overlays, for scripts that call `$XCLUSTER ovld NAME`. Overlays found there are inputs, too.
+    /// Directories to search when the script calls `$XCLUSTER ovld NAME`. Overlays found there also count as inputs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub search: Vec<String>,
-    /// Programs for the script, as in recipes: on its PATH and in `$GOPATH/bin`, `$XCLUSTER_WORKSPACE/bin` and `$KUBERNETESD`; with
-    /// `to: /NAME.tgz/FOLDER` in that archive of `$ARCHIVE`.
+    /// Programs to provide to the script, in the same format as a recipe's `programs`. They are placed on its PATH and
+    /// in `$GOPATH/bin`, `$XCLUSTER_WORKSPACE/bin` and `$KUBERNETESD`. With `to: /NAME.tgz/DIR`, they are placed in
+    /// that archive in `$ARCHIVE`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub programs: Vec<Programs>,
-    /// Owner of a plain directory's files in the layer: root (0:0) unless true, which keeps numeric owners.
+    /// Whether to preserve the numeric owners of a plain directory's files. By default, they are owned by root.
     #[serde(default)]
     pub keep_owners: bool,
 }
 
 impl OverlaySource {
-    /// Path and options in one shape.
+    /// Returns the overlay's options, using defaults if only a path was given.
     pub fn options(&self) -> OverlayOptions {
         match self {
             Self::Path(path) => OverlayOptions {
@@ -397,175 +402,175 @@ impl OverlaySource {
     }
 }
 
-/// One file in the image: exactly one of `contents`, `source`, `symlink`, `directory`.
+/// A file, symlink or directory in the image. Set exactly one of `contents`, `source`, `symlink` and `directory`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct File {
-    /// Absolute path in the image.
+    /// The absolute path in the image.
     pub path: String,
-    /// Its text.
+    /// The text to write to the file.
     #[serde(default)]
     pub contents: Option<String>,
-    /// A file to copy, relative to the recipe.
+    /// A file to copy. The path is relative to the recipe.
     #[serde(default)]
     pub source: Option<String>,
-    /// Make a symbolic link to this target.
+    /// Create a symlink to this target.
     #[serde(default)]
     pub symlink: Option<String>,
-    /// Make a directory.
+    /// Create a directory.
     #[serde(default)]
     pub directory: bool,
-    /// Octal mode as text; `"0644"` for files, `"0755"` for directories.
+    /// The permissions as an octal string. Defaults to `"0644"` for files and `"0755"` for directories.
     #[serde(default)]
     pub mode: Option<String>,
-    /// Numeric owner; 0.
+    /// The owner's user ID. Defaults to 0.
     #[serde(default)]
     pub uid: u32,
-    /// Numeric group; 0.
+    /// The owner's group ID. Defaults to 0.
     #[serde(default)]
     pub gid: u32,
-    /// A missing `source` is passed over.
+    /// Whether to skip this entry if `source` does not exist.
     #[serde(default)]
     pub optional: bool,
 }
 
-/// A command run once at boot.
+/// A command that runs once at each boot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Onboot {
-    /// For the log.
+    /// The name to show in the log.
     pub name: String,
-    /// Argument vector; no shell.
+    /// The program and its arguments. No shell is involved.
     pub command: Vec<String>,
-    /// Added to a minimal environment.
+    /// Environment variables to add to a minimal default environment.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
-    /// Seconds after which it is killed and counts as failed (a failure is reported, never fatal); 60.
+    /// The timeout in seconds, after which the command is killed. A failure is reported but does not stop the boot.
+    /// Defaults to 60.
     #[serde(default)]
     pub timeout_s: Option<u32>,
 }
 
-/// What happens when a service ends.
+/// When to restart a service that has exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "kebab-case")]
 pub enum Restart {
-    /// Started again, with back-off.
+    /// Always restart the service, with backoff.
     #[default]
     Always,
-    /// Started again unless it exited 0.
+    /// Restart the service unless it exited with code 0.
     OnFailure,
-    /// Left.
+    /// Never restart the service.
     Never,
 }
 
-/// A supervised service.
+/// A long-running service that the node supervises.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Service {
-    /// Unique in the node; names the log.
+    /// The service's name, which must be unique on the node. It also names the log.
     pub name: String,
-    /// Argument vector; no shell. It stays in the foreground.
+    /// The program and its arguments. No shell is involved, and the program must stay in the foreground.
     pub command: Vec<String>,
-    /// Added to a minimal environment.
+    /// Environment variables to add to a minimal default environment.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
-    /// Services that must be ready before.
+    /// Services that must be ready before this one starts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<String>,
-    /// What happens when it ends.
+    /// When to restart the service after it exits. Defaults to `always`.
     #[serde(default)]
     pub restart: Restart,
-    /// Cgroup below the node's, e.g. `systemreserved/ntp`; `services/<name>` when absent.
+    /// The cgroup path relative to the node's cgroup, such as `systemreserved/ntp`. Defaults to `services/<name>`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cgroup: Option<String>,
-    /// When it counts as ready; started is ready when absent.
+    /// The readiness check. By default, the service is ready as soon as it starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<Readiness>,
-    /// Signal name for a clean stop; `TERM`. (Incus: `PWR` stops instances too.)
+    /// The signal that stops the service. Defaults to `TERM`. For Incus, `PWR` also stops its instances.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<String>,
-    /// Seconds between that signal and KILL; 20.
+    /// The seconds to wait after the stop signal before sending `KILL`. Defaults to 20.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_timeout_s: Option<u32>,
-    /// Number of open files allowed; the node's own limit when absent.
+    /// The maximum number of open files. Defaults to the node's own limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nofile: Option<u64>,
-    /// Only the main process is signalled at stop, not its whole cgroup (engines keep instances in theirs).
+    /// Whether to signal only the main process instead of the entire cgroup. Engines need this, because their cgroup
+    /// contains their instances.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stop_main_only: bool,
 }
 
-/// How readiness is seen: exactly one key.
+/// A readiness check. Set exactly one key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Readiness {
-    /// A unix socket that accepts a connection.
+    /// Ready when this Unix socket accepts a connection.
     UnixSocket(String),
-    /// A TCP port on loopback that accepts a connection.
+    /// Ready when this TCP port on the loopback address accepts a connection.
     TcpPort(u16),
-    /// A path that exists.
+    /// Ready when this path exists.
     Path(String),
-    /// A command that exits 0.
+    /// Ready when this command exits with code 0.
     Command(Vec<String>),
 }
 
-/// A filesystem that a disk may be given.
+/// A filesystem type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Filesystem {
-    /// ext4
+    /// The ext4 filesystem.
     Ext4,
-    /// XFS
+    /// The XFS filesystem.
     Xfs,
-    /// btrfs
+    /// The btrfs filesystem.
     Btrfs,
 }
 
-/// Which disk is formatted (only when it carries no signature at all) and where it is mounted.
+/// A rule that selects a disk, formats it and mounts it. A disk is formatted only if it has no signature of any kind.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DiskRule {
-    /// Name of the rule, for reports.
+    /// The rule's name, shown in the node's status.
     pub name: String,
-    /// Which device.
+    /// How to select the device.
     #[serde(rename = "match")]
     pub matches: DiskMatch,
-    /// Filesystem made on a blank device.
+    /// The filesystem to create on a blank device.
     pub filesystem: Filesystem,
-    /// Filesystem label (at most 12 characters, XFS's limit).
+    /// The filesystem label, at most 12 characters long (the limit of XFS).
     pub label: String,
-    /// Where it is mounted; absent: it is only formatted (an engine's storage pool).
+    /// The mount point. If omitted, the disk is only formatted, as for an engine's storage pool.
     #[serde(default)]
     pub mount: Option<String>,
-    /// Extra bind mounts out of it, `path in the disk: path in the root`, made before services start.
+    /// Bind mounts to create before services start, as `path on the disk: path in the root`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub binds: BTreeMap<String, String>,
 }
 
-/// Which device a rule means: exactly one key.
+/// How a disk rule selects its device. Set exactly one key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum DiskMatch {
-    /// The drive's serial (the name of a disk in cluster.yaml), virtio or SCSI.
+    /// Match the serial number of a virtio or SCSI drive. For a disk in a cluster file, this is its name.
     Serial(String),
-    /// A device that carries this filesystem label, else the first blank one (as k8s-on-linuxkit does).
+    /// Match the device with this filesystem label, or else the first blank device.
     LabelOrFirstBlank(String),
-    /// A device node, e.g. `/dev/vdc`.
+    /// Match a device path, such as `/dev/vdc`.
     Device(String),
 }
 
 impl Recipe {
-    /// Reads a recipe and checks what types cannot say.
-    ///
-    /// # Errors
-    /// [`SpecError`] with file, line and key.
+    /// Parses and validates a recipe. Errors include the file name, line and key.
     pub fn from_yaml(file: &str, yaml: &str) -> Result<Self, SpecError> {
         reject_unknown_top_level(file, yaml)?;
         let mut recipe: Self = text::from_yaml(file, yaml)?;
-        // Read by itself: a flattened part would be read into numbers first, and lose how they are written.
+        // Parse the system settings separately, because `flatten` would convert scalars to numbers and lose their
+        // original text.
         recipe.system = text::from_yaml(file, yaml)?;
         for mode in recipe.files.iter_mut().filter_map(|file| file.mode.as_mut()) {
-            // YAML 1.2 writes octal numbers so.
+            // Accept the YAML 1.2 octal prefix.
             *mode = mode.strip_prefix("0o").unwrap_or(mode).to_owned();
         }
         recipe.check().map_err(|(key, why)| SpecError::about(file, yaml, &key, why))?;
@@ -573,7 +578,7 @@ impl Recipe {
         Ok(recipe)
     }
 
-    /// The rules between keys; the error is (key, why).
+    /// Validates the combination of keys. The error is a key path and a message.
     fn check(&self) -> Result<(), (String, String)> {
         let err = |key: String, why: &str| Err((key, why.to_owned()));
         for (key, count) in [
@@ -590,43 +595,43 @@ impl Recipe {
                 return err("kernel".into(), KERNELS);
             }
             if self.kind != RecipeKind::Node {
-                return err("kernel".into(), "only a node image has a kernel: others run on their node's");
+                return err("kernel".into(), "only a node image has a kernel; other images use their host's kernel");
             }
         }
         match (&self.container, self.kind) {
             (Some(container), RecipeKind::Container) => container.check()?,
-            (Some(_), _) => return err("container".into(), "\"container\" goes with \"kind: container\""),
+            (Some(_), _) => return err("container".into(), "the `container` section requires `kind: container`"),
             _ => {}
         }
         if self.kind == RecipeKind::Container && self.system != SystemSpec::default() {
             return err(
                 "kind".into(),
-                "a container image has no hostname, sysctl, onboot, services, disks or engine",
+                "a container image cannot have `hostname`, `sysctl`, `onboot`, `services`, `disks` or `engine`",
             );
         }
         if self.kind != RecipeKind::Container && self.base == Base::Scratch {
-            return err("base".into(), "scratch is for \"kind: container\"");
+            return err("base".into(), "`scratch` requires `kind: container`");
         }
         if let Base::Oci(o) = &self.base
             && o.reference.as_ref().is_some_and(String::is_empty)
         {
-            return err("base.oci.ref".into(), "is empty: it is a tag or a digest");
+            return err("base.oci.ref".into(), "the value is empty; expected a tag or a digest");
         }
         if let Base::Debian(d) = &self.base {
             let word = |s: &String| is_debian_word(s);
             for (key, values) in [("packages", &d.packages), ("components", &d.components)] {
                 if let Some(bad) = values.iter().find(|v| !word(v)) {
-                    return Err((format!("base.debian.{key}"), format!("{bad:?} is not a Debian name")));
+                    return Err((format!("base.debian.{key}"), format!("{bad:?} is not a valid Debian name")));
                 }
             }
-            // mmdebstrap also takes the path of a sources.list, or its lines.
+            // mmdebstrap also accepts the path of a sources.list file, or sources.list lines.
             let is_lines = |mirror: &str| mirror.starts_with("deb ");
             if let Some(bad) = d
                 .mirror
                 .as_ref()
                 .filter(|m| m.starts_with('-') || !is_lines(m) && m.trim_end().contains(char::is_control))
             {
-                return Err(("base.debian.mirror".into(), format!("{bad:?} is not the URL of a mirror")));
+                return Err(("base.debian.mirror".into(), format!("{bad:?} is not a valid mirror URL")));
             }
             if let Some(bad) =
                 d.snapshot.as_ref().filter(|s| s.contains(|c: char| c.is_whitespace() || c.is_control()))
@@ -637,21 +642,21 @@ impl Recipe {
                 ));
             }
             if !d.essential && self.kind != RecipeKind::Container {
-                let why = "only a container image can do without Debian's essential packages";
+                let why = "only a container image can omit Debian's essential packages";
                 return err("base.debian.essential".into(), why);
             }
             Debian::archive(&d.suite, None).map_err(|why| ("base.debian.suite".to_owned(), why))?;
         }
         if !self.images.is_empty() && self.kind != RecipeKind::Node {
-            return err("images".into(), "only a node image has container images: its runtime imports them");
+            return err("images".into(), "only a node image can preload container images");
         }
         if !self.carries.is_empty() && self.kind != RecipeKind::Container {
-            return err("carries".into(), "only a container image carries images of the store");
+            return err("carries".into(), "only a container image can embed other images");
         }
         if let Some(twice) =
             self.carries.iter().enumerate().find(|(n, image)| self.carries[..*n].contains(image))
         {
-            return Err(("carries".into(), format!("{} is there twice", twice.1)));
+            return Err(("carries".into(), format!("{} is listed twice", twice.1)));
         }
         images::check_all(&self.images)?;
         for f in &self.files {
@@ -663,31 +668,31 @@ impl Recipe {
                 return Err((
                     "files".into(),
                     format!(
-                        "{}: needs exactly one of \"contents\", \"source\", \"symlink\", \"directory\"",
+                        "{} must set exactly one of `contents`, `source`, `symlink` and `directory`",
                         f.path
                     ),
                 ));
             }
             if !f.path.starts_with('/') || f.path.split('/').any(|p| p == "..") || f.path.contains('\0') {
-                return Err(("files".into(), format!("path {:?} must be absolute, without \"..\"", f.path)));
+                return Err(("files".into(), format!("path {:?} must be absolute and must not contain \"..\"", f.path)));
             }
             if let Some(m) = &f.mode
                 && u32::from_str_radix(m, 8).map_or(true, |m| m > 0o7777)
             {
-                return Err(("files".into(), format!("{}: mode {m:?} is not octal", f.path)));
+                return Err(("files".into(), format!("{} has the invalid mode {m:?}; expected an octal number up to 7777", f.path)));
             }
         }
         self.system.check()
     }
 
-    /// The rules of `programs`; the error is (index, key, why).
+    /// Validates `programs`. The error is the source's index, a key and a message.
     fn check_programs(&self) -> Result<(), (usize, String, String)> {
         let files = self.files.iter().map(|f| (programs::image_path("", &f.path), "\"files\"".to_owned()));
         programs::check_all(&self.programs, &files.collect())
     }
 }
 
-/// An error about a key of the program source with this index, with that source's line.
+/// Builds an error for a key of the `n`th entry in `programs`, with that entry's line.
 fn about_programs(file: &str, yaml: &str, n: usize, key: &str, why: String) -> SpecError {
     #[derive(Deserialize)]
     struct Lines {
@@ -706,7 +711,7 @@ fn about_programs(file: &str, yaml: &str, n: usize, key: &str, why: String) -> S
 }
 
 impl SystemSpec {
-    /// The rules between keys of the whole, with the image's part; the error is (key, why).
+    /// Validates complete settings, including the image's. The error is a key path and a message.
     pub fn check(&self) -> Result<(), (String, String)> {
         self.check_part()?;
         let names: BTreeSet<&str> = self.services.iter().map(|s| s.name.as_str()).collect();
@@ -714,33 +719,34 @@ impl SystemSpec {
             if let Some(missing) = s.after.iter().find(|a| !names.contains(a.as_str())) {
                 return Err((
                     format!("services[{i}].after"),
-                    format!("{}: after names {missing:?}, which is no service here", s.name),
+                    format!("service {} depends on the unknown service {missing:?}", s.name),
                 ));
             }
         }
         Ok(())
     }
 
-    /// The rules that hold for a part too, whose services may wait for those of the image; the error is (key, why).
+    /// Validates partial settings, whose services may depend on services in the image. The error is a key path and a
+    /// message.
     pub fn check_part(&self) -> Result<(), (String, String)> {
-        // It is written into /etc/hostname and /etc/hosts.
+        // The hostname is written to /etc/hostname and /etc/hosts.
         let is_separator = |c: char| c.is_whitespace() || c.is_control();
         if let Some(bad) = self.hostname.as_ref().filter(|name| name.trim_end().contains(is_separator)) {
-            return Err(("hostname".into(), format!("{bad:?} contains white space or control characters")));
+            return Err(("hostname".into(), format!("{bad:?} must not contain whitespace or control characters")));
         }
         for (key, value) in &self.sysctl {
             let at = || format!("sysctl.{key}");
             if !is_sysctl(key) {
-                let why = "is not a kernel parameter's name, as vm.max_map_count is";
+                let why = "is not a kernel parameter name such as vm.max_map_count";
                 return Err((at(), format!("{key:?} {why}")));
             }
             if value.0.trim().is_empty() || value.0.trim_end().contains(['\n', '\0']) {
-                return Err((at(), format!("{:?} is not a value on one line", value.0)));
+                return Err((at(), format!("the value {:?} must be a single, non-empty line", value.0)));
             }
         }
         for o in &self.onboot {
             if o.command.is_empty() {
-                return Err(("onboot".into(), format!("{}: command is empty", o.name)));
+                return Err(("onboot".into(), format!("the command of {} is empty", o.name)));
             }
         }
         let mut names = BTreeSet::new();
@@ -752,45 +758,45 @@ impl SystemSpec {
             {
                 return Err((
                     at("name"),
-                    format!("{:?} is not a service's name (letters, digits, - _ . @)", s.name),
+                    format!("{:?} is not a valid service name; use letters, digits, '-', '_', '.' and '@'", s.name),
                 ));
             }
             if !names.insert(s.name.as_str()) {
-                return Err((at("name"), format!("{} is declared twice", s.name)));
+                return Err((at("name"), format!("service {} is defined twice", s.name)));
             }
             if s.command.first().is_none_or(String::is_empty) {
-                return Err((at("command"), format!("{}: command is empty", s.name)));
+                return Err((at("command"), format!("the command of service {} is empty", s.name)));
             }
             if let Some(signal) = s.stop_signal.as_deref().filter(|s| !is_signal(s)) {
                 let known = STOP_SIGNALS.join(", ");
-                return Err((at("stop_signal"), format!("{signal:?} is not a signal that stops ({known})")));
+                return Err((at("stop_signal"), format!("{signal:?} is not a supported stop signal, expected one of {known}")));
             }
             if let Some(Readiness::Command(command)) = &s.ready
                 && command.is_empty()
             {
-                return Err((at("ready"), format!("{}: command is empty", s.name)));
+                return Err((at("ready"), format!("the readiness command of service {} is empty", s.name)));
             }
             if let Some(c) = &s.cgroup
                 && (c.starts_with('/') || c.split('/').any(|p| p.is_empty() || p == ".." || p == "."))
             {
-                return Err((at("cgroup"), format!("{}: cgroup {c:?} must be a relative path", s.name)));
+                return Err((at("cgroup"), format!("service {} has the invalid cgroup {c:?}; expected a relative path", s.name)));
             }
         }
         start_order(&self.services).map_err(|cycle| {
-            ("services".to_owned(), format!("wait for each other: {}", cycle.join(" -> ")))
+            ("services".to_owned(), format!("dependency cycle: {}", cycle.join(" -> ")))
         })?;
         for d in &self.disks {
             if d.label.is_empty() || d.label.len() > 12 {
                 return Err((
                     "disks".into(),
-                    format!("{}: label {:?} must have 1 to 12 characters", d.name, d.label),
+                    format!("disk rule {}: label {:?} must have 1 to 12 characters", d.name, d.label),
                 ));
             }
         }
         Ok(())
     }
 
-    /// `self` with what `over` adds: maps by key and lists by name, `over` winning.
+    /// Merges `over` into these settings. Maps are merged by key and lists by name, with `over` taking precedence.
     #[must_use]
     pub fn merged(mut self, over: &Self) -> Self {
         if over.hostname.is_some() {
@@ -807,7 +813,7 @@ impl SystemSpec {
     }
 }
 
-/// Signals that a service can be stopped by, without `SIG`.
+/// The signals that can stop a service, without the `SIG` prefix.
 pub const STOP_SIGNALS: [&str; 10] =
     ["TERM", "INT", "QUIT", "HUP", "KILL", "USR1", "USR2", "PWR", "WINCH", "CONT"];
 
@@ -815,11 +821,12 @@ fn is_signal(name: &str) -> bool {
     STOP_SIGNALS.contains(&name.strip_prefix("SIG").unwrap_or(name))
 }
 
-/// Folders of /proc/sys (Documentation/admin-guide/sysctl in the kernel, and those of modules).
+/// The top-level directories of /proc/sys, from Documentation/admin-guide/sysctl and from kernel modules.
 const SYSCTL_FOLDERS: [&str; 11] =
     ["abi", "crypto", "debug", "dev", "fs", "kernel", "net", "sunrpc", "user", "vm", "xen"];
 
-/// Whether a name has the form of a kernel parameter's: dots part it, or slashes when there is one.
+/// Returns whether `name` is a well-formed sysctl name. The separator is `/` if the name contains one, and `.`
+/// otherwise.
 pub fn is_sysctl(name: &str) -> bool {
     let parts: Vec<&str> = name.split(if name.contains('/') { '/' } else { '.' }).collect();
     parts.len() >= 2
@@ -844,12 +851,12 @@ fn merge_by<T: Clone>(into: &mut Vec<T>, over: &[T], name: fn(&T) -> &String) {
     }
 }
 
-/// Services in an order in which each comes after those it waits for; ties keep the order given.
+/// Returns the indices of `services` in dependency order. Independent services keep their original order.
 ///
 /// # Errors
-/// The names of a cycle.
+/// Returns the names of the services that are blocked by a dependency cycle.
 pub fn start_order(services: &[Service]) -> Result<Vec<usize>, Vec<String>> {
-    // Kahn's algorithm. A dependency on a name that is not in the list is ignored.
+    // This is Kahn's algorithm. Dependencies on services that are not in the list are ignored.
     let places: BTreeMap<&str, usize> = services.iter().map(|s| s.name.as_str()).zip(0..).collect();
     let mut dependents = vec![Vec::new(); services.len()];
     let mut pending = vec![0_usize; services.len()];
@@ -881,11 +888,11 @@ pub fn start_order(services: &[Service]) -> Result<Vec<usize>, Vec<String>> {
         .collect())
 }
 
-/// `flatten` and `deny_unknown_fields` do not go together in serde, so the top level is checked first.
+/// Checks the top-level keys separately, because serde cannot combine `flatten` with `deny_unknown_fields`.
 fn reject_unknown_top_level(file: &str, yaml: &str) -> Result<(), SpecError> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    #[allow(dead_code)] // read only by serde, to refuse other keys
+    #[allow(dead_code)] // The fields exist only so that serde rejects other keys.
     struct Keys {
         name: serde::de::IgnoredAny,
         base: serde::de::IgnoredAny,
@@ -939,12 +946,12 @@ mod tests {
     fn refuses_with_line_and_key() {
         let err = |t: String| Recipe::from_yaml("r.yaml", &t).unwrap_err().to_string();
         assert!(err(GOOD.replace("sysctl", "sysctls")).starts_with("r.yaml:5:1: unknown key \"sysctls\""));
-        assert!(err(GOOD.replace("after: [b]", "after: [c]")).contains("\"c\", which is no service here"));
+        assert!(err(GOOD.replace("after: [b]", "after: [c]")).contains("depends on the unknown service \"c\""));
         assert!(
             err(GOOD.replace("command: [/bin/b]", "command: [/bin/b]\n  after: [a]"))
-                .contains("wait for each other: a -> b")
+                .contains("dependency cycle: a -> b")
         );
-        assert!(err(GOOD.replace("iproute2", "'--hook=x'")).contains("is not a Debian name"));
+        assert!(err(GOOD.replace("iproute2", "'--hook=x'")).contains("is not a valid Debian name"));
         assert!(err(GOOD.replace("suite", "suit")).contains("did you mean \"suite\""));
     }
 
@@ -954,26 +961,26 @@ mod tests {
         let read = Recipe::from_yaml("r.yaml", good).unwrap();
         assert_eq!((&read.base, read.container.unwrap().entrypoint.len()), (&Base::Scratch, 1));
         for (was, is, expected) in [
-            ("kind: container", "kind: node", "\"container\" goes with"),
-            ("kind: container", "kind: container\nhostname: h", "a container image has no hostname"),
+            ("kind: container", "kind: node", "the `container` section requires"),
+            ("kind: container", "kind: container\nhostname: h", "a container image cannot have `hostname`"),
             ("kind: container", "kind: container\nkernel: {path: k}", "only a node image has a kernel"),
             ("b:v1.0", "b", "has no tag"),
-            ("b:v1.0", "B:v1.0", "is not an image's name"),
-            ("localhost:5000/a/b:v1.0", "b:v1", "is not an image's name"),
+            ("b:v1.0", "B:v1.0", "is not a valid image reference"),
+            ("localhost:5000/a/b:v1.0", "b:v1", "is not a fully qualified image reference"),
             ("[/a]", "[/a]\n  working_directory: srv", "is not an absolute path"),
-            ("[/a]", "[\"\"]", "is not an argument vector"),
-            ("[/a]", "[/a]\nimages: [{recipe: a}]", "only a node image has container images"),
+            ("[/a]", "[\"\"]", "the program name must not be empty"),
+            ("[/a]", "[/a]\nimages: [{recipe: a}]", "only a node image can preload container images"),
         ] {
             let error = Recipe::from_yaml("r.yaml", &good.replace(was, is)).unwrap_err().to_string();
             assert!(error.contains(expected), "{is}: {error}");
         }
         let error = Recipe::from_yaml("r.yaml", "name: x\nbase: scratch\n").unwrap_err().to_string();
-        assert!(error.contains("scratch is for \"kind: container\""), "{error}");
+        assert!(error.contains("`scratch` requires `kind: container`"), "{error}");
         let yaml = "name: x\nkind: container\nbase: {debian: {suite: trixie, essential: false}}\n";
         assert!(Recipe::from_yaml("r.yaml", yaml).is_ok());
         let error =
             Recipe::from_yaml("r.yaml", &yaml.replace("container", "instance")).unwrap_err().to_string();
-        assert!(error.contains("only a container image can do without"), "{error}");
+        assert!(error.contains("only a container image can omit"), "{error}");
     }
 
     #[test]
@@ -990,7 +997,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever the graph: either an order in which everything follows what it waits for, or a cycle is named.
+        /// For any dependency graph, the result is either a valid order or a cycle.
         #[test]
         fn order_respects_after(edges in proptest::collection::vec((0usize..8, 0usize..8), 0..20)) {
             let services: Vec<Service> = (0..8).map(|i| Service {
@@ -1010,7 +1017,7 @@ mod tests {
                     }
                 }
                 Err(cycle) => {
-                    // Everything named waits for something that is named too.
+                    // Every reported service depends on another reported service.
                     for name in &cycle {
                         let s = services.iter().find(|s| &s.name == name).unwrap();
                         prop_assert!(s.after.iter().any(|a| cycle.contains(a)));

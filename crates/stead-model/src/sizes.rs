@@ -1,20 +1,17 @@
-//! Sizes in bytes, and memory as an amount or a share of the host's.
+//! Byte sizes, and memory sizes that can also be a percentage of the host's memory.
 
 use crate::{Failure, FailureKind};
 use serde::{Deserialize, Serialize};
 use std::{borrow::Cow, fmt, str::FromStr};
 
-/// The text is not a size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SizeError {
-    /// Neither a number nor one with a unit.
-    #[error("size {0:?} is not a number with an optional unit (B, KiB, MiB, GiB, TiB, kB, MB, GB, TB)")]
+    #[error("invalid size {0:?}; expected a number with an optional unit (B, KiB, MiB, GiB, TiB, kB, MB, GB, TB)")]
     NotASize(String),
-    /// An amount of memory without a unit.
-    #[error("memory {0:?} has no unit: write {0}MiB for mebibytes, {0}B for bytes")]
+    /// A small memory size has no unit, which is probably a mistake.
+    #[error("memory size {0:?} has no unit; write {0}MiB for mebibytes or {0}B for bytes")]
     NoUnit(String),
-    /// A share that is none.
-    #[error("{0:?} is no share: write 1% to 100%")]
+    #[error("invalid percentage {0:?}; expected 1% to 100%")]
     NotAShare(String),
 }
 
@@ -24,9 +21,9 @@ impl Failure for SizeError {
     }
 }
 
-/// A number of bytes, written `512MiB`, `4GiB`, `10GB`, or as a bare number.
+/// A size in bytes, written as `512MiB`, `4GiB`, `10GB` or a plain number.
 ///
-/// Units may be in any case. `2G` and `2Gi` are binary, as in Docker and Kubernetes; `2GB` is decimal.
+/// Units are case-insensitive. `2G` and `2Gi` are binary, as in Docker and Kubernetes, while `2GB` is decimal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Bytes(pub u64);
 
@@ -51,11 +48,9 @@ const UNITS: [(&str, u64); 17] = [
 ];
 
 impl Bytes {
-    /// `n` mebibytes.
     pub const fn mib(n: u64) -> Self {
         Self(n << 20)
     }
-    /// `n` gibibytes.
     pub const fn gib(n: u64) -> Self {
         Self(n << 30)
     }
@@ -108,29 +103,29 @@ impl schemars::JsonSchema for Bytes {
     }
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
         schemars::json_schema!({
-            "type": ["string", "integer"], "description": "bytes: a number, or text such as 512MiB, 4GiB, 10GB"
+            "type": ["string", "integer"], "description": "A size in bytes: a number, or a string such as 512MiB, 4GiB or 10GB."
         })
     }
 }
 
-/// Memory of a machine: bytes with a unit, or a percentage of the host's memory (in a container: of its cgroup limit).
+/// A machine's memory size: an amount with a unit, or a percentage of the host's memory. In a container, the percentage
+/// refers to the cgroup limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Memory {
-    /// A number of bytes.
     Amount(Bytes),
-    /// 1 to 100 per cent of the host's memory.
+    /// From 1 to 100 percent of the host's memory.
     Percent(u8),
 }
 
 impl Memory {
-    /// The amount on a host (or within a cgroup limit) of `total` bytes; a percentage is rounded down to whole MiB.
+    /// Returns the size on a host with `total` bytes of memory. A percentage is rounded down to a multiple of 1 MiB.
     pub fn of(self, total: Bytes) -> Bytes {
         match self {
             Self::Amount(b) => b,
             Self::Percent(p) => Bytes::mib((total.0 >> 20) * u64::from(p) / 100),
         }
     }
-    /// The amount, if it does not depend on the host.
+    /// Returns the size, unless it is a percentage.
     pub fn amount(self) -> Option<Bytes> {
         match self {
             Self::Amount(b) => Some(b),
@@ -148,7 +143,8 @@ impl FromStr for Memory {
             },
             None => {
                 let amount: Bytes = s.parse()?;
-                // 2048 was meant as MiB; a large number can only be bytes, and records of clusters have such.
+                // A small number such as 2048 probably means MiB, so reject it. Large plain numbers are bytes, and
+                // occur in stored cluster records.
                 if amount < Bytes::mib(1) && s.trim().ends_with(|c: char| c.is_ascii_digit()) {
                     return Err(SizeError::NoUnit(s.chars().take(40).collect()));
                 }
@@ -185,15 +181,15 @@ impl schemars::JsonSchema for Memory {
     }
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
         schemars::json_schema!({
-            "type": ["string", "integer"], "description": "bytes with a unit such as 2GiB, or a share of the host such as 25%"
+            "type": ["string", "integer"], "description": "A memory size with a unit, such as 2GiB, or a percentage of the host's memory, such as 25%."
         })
     }
 }
 
-/// What is expected where a size is.
+/// Describes the expected value in error messages.
 const SIZE: &str = "a size such as 512MiB";
 
-/// A YAML or JSON scalar that may be written as text or as a bare number. `what` says what is expected instead of anything else.
+/// Deserializes a string or a number as a string. `what` describes the expected value in error messages.
 pub(crate) fn text_or_number<'de, D: serde::Deserializer<'de>>(
     d: D,
     what: &'static str,
@@ -241,7 +237,7 @@ mod tests {
         }
         assert_eq!("25%".parse::<Memory>().unwrap().of(Bytes::gib(8)), Bytes::gib(2));
         assert!("2048".parse::<Memory>().unwrap_err().to_string().contains("has no unit"));
-        // As records of clusters have it for 1GB.
+        // Cluster records store 1GB in this form.
         assert_eq!("1000000000".parse(), Ok(Memory::Amount(Bytes(1_000_000_000))));
         assert_eq!(
             "1.5GB".parse::<Memory>().unwrap().to_string().parse(),

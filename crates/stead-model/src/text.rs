@@ -1,4 +1,4 @@
-//! Parses YAML or JSON text into a typed value, with errors that name file, line, key and the likely correction.
+//! Parses YAML and JSON into typed values. Errors include the file, line and key, and suggest a correction for typos.
 
 mod any_case;
 mod display;
@@ -20,18 +20,18 @@ use serde::{
 use serde_saphyr::Spanned;
 use std::fmt;
 
-/// Limit on the length of a recipe, cluster file or node spec, in bytes. Generous: the largest real one is 20 KiB, but a
-/// node spec may carry a user's preseed.
+/// The maximum size of a recipe, cluster file or node spec, in bytes. Real files are at most 20 KiB, but a node spec
+/// can include a large preseed.
 pub const MAX_TEXT_BYTES: usize = 4 << 20;
-/// Limit on lists whose entries are compared with each other, such as networks or published ports.
+/// The maximum length of lists whose entries are compared pairwise, such as networks and forwarded ports.
 pub const MAX_ENTRIES: usize = 1024;
-/// Limit on the message of a [`SpecError`] when it is displayed, in bytes. The longest list of valid keys has 400.
+/// The maximum displayed length of a [`SpecError`] message, in bytes. The longest list of valid keys needs 400.
 const MAX_MESSAGE_BYTES: usize = 1000;
 
-/// Longest word for which a correction is searched, in bytes: the search is quadratic.
+/// The maximum length of a word for which a correction is suggested, because edit distance takes quadratic time.
 const MAX_SUGGESTION_BYTES: usize = 64;
 
-/// Checks a number of things against its limit; the error is (key, message).
+/// Checks a count against its limit. The error is the key and a message.
 pub(crate) fn check_count(key: &str, what: &str, count: usize, limit: usize) -> Result<(), (String, String)> {
     match count > limit {
         true => Err((key.to_owned(), format!("{count} {what} exceed the limit of {limit}"))),
@@ -42,28 +42,30 @@ pub(crate) fn check_count(key: &str, what: &str, count: usize, limit: usize) -> 
 /// A file is malformed or invalid. Displayed as `FILE:LINE:COLUMN: key: message; did you mean "…"?`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SpecError {
-    /// The file's name as given by the caller, or a substitute such as `<stdin>`.
+    /// The file name that the caller passed, or a placeholder such as `<stdin>`.
     pub file: String,
-    /// Line, counted from 1, if known.
+    /// The line number, starting at 1.
     pub line: Option<u64>,
-    /// Column, counted from 1, if known.
+    /// The column number, starting at 1.
     pub column: Option<u64>,
-    /// The key the error is about, if known.
+    /// The offending key.
     pub key: Option<String>,
-    /// The error, a lowercase fragment.
+    /// A description of the problem, starting in lowercase.
     pub message: String,
-    /// The word that was probably meant, if one is similar.
+    /// A similar valid key or value, if the problem looks like a typo.
     pub suggestion: Option<String>,
 }
 
 impl SpecError {
-    /// An error about `key` in a file, with the line of the key in `text` if that is certain. The key is a path, as
-    /// `base.debian.suite` or `networks[1].ipv4`, or the name of a key at any depth.
+    /// Creates an error for `key`, with its line in the YAML `text` if that is unambiguous.
+    ///
+    /// `key` is a path such as `base.debian.suite` or `networks[1].ipv4`, or the name of a key at any depth.
     pub fn about(file: &str, text: &str, key: &str, message: impl Into<String>) -> Self {
         Self::at(file, place_of(text, key), key, message)
     }
 
-    /// As [`Self::about`], for a JSON text: does without the YAML parser, which would be a fifth of `stead-node`.
+    /// Like [`Self::for_key`], but for JSON. It avoids the YAML parser, which would account for a fifth of
+    /// `stead-node`'s size.
     pub fn about_json(file: &str, json: &str, key: &str, message: impl Into<String>) -> Self {
         Self::at(file, line_of(json, key), key, message)
     }
@@ -80,7 +82,8 @@ impl SpecError {
     }
 }
 
-/// The line of a key in a JSON text with a key a line, or of the nearest key above it; `None` if several could be meant.
+/// Returns the line of a key, or of its nearest parent, in JSON that has one key per line. Returns `None` if the key is
+/// ambiguous.
 fn line_of(json: &str, path: &str) -> Option<u64> {
     let keys = (1..).zip(json.lines()).filter_map(|(line, text)| {
         let key = text.trim_start().strip_prefix('"')?.split_once('"')?.0;
@@ -101,18 +104,17 @@ fn line_of(json: &str, path: &str) -> Option<u64> {
     line.or_else(|| only(all.iter().filter(|(.., key)| *key == path).map(|(line, ..)| *line)))
 }
 
-/// The line of a name that may stand at any depth, unless several could be meant.
+/// Returns the only line in `lines`, or `None` if there are none or several.
 fn only(mut lines: impl Iterator<Item = u64>) -> Option<u64> {
     lines.next().filter(|_| lines.next().is_none())
 }
 
-/// A YAML document as places of its keys and values.
+/// The positions of all keys and values in a YAML document.
 struct Tree(Vec<Entry>);
 
 struct Entry {
-    /// A key, or the number of an item.
+    /// A mapping key or a list index.
     name: String,
-    /// Line of the key, or of the item.
     line: u64,
     value: Spanned<Tree>,
 }
@@ -123,7 +125,8 @@ impl<'de> Deserialize<'de> for Tree {
     }
 }
 
-/// How many items of a list have their place recorded. Places are slow to read; later items get the line of the list.
+/// The maximum number of list items whose position is recorded, because that is slow. Later items report the line of
+/// the list.
 const MAX_PLACED_ITEMS: usize = 2 * MAX_ENTRIES;
 
 struct TreeVisitor;
@@ -173,7 +176,7 @@ impl<'de> Visitor<'de> for TreeVisitor {
 }
 
 impl Tree {
-    /// The lines of all keys with this name.
+    /// Collects the lines of all keys with this name, at any depth.
     fn named(&self, name: &str, lines: &mut Vec<u64>) {
         for entry in &self.0 {
             lines.extend((entry.name == name).then_some(entry.line));
@@ -182,13 +185,13 @@ impl Tree {
     }
 }
 
-/// The line of what stands at a path such as `nodes[1].machine.cpus`, or of the nearest key above it; also where several
-/// values share a line or keys have dots. `None` if several keys could be meant.
+/// Returns the line of the value at a path such as `nodes[1].machine.cpus`, or of its nearest existing parent. Handles
+/// flow style and keys that contain dots. Returns `None` if the key is ambiguous.
 fn place_of(text: &str, path: &str) -> Option<u64> {
     let tree: Tree = serde_saphyr::from_str(without_empty_documents(text)).ok()?;
     let (mut within, mut rest, mut place) = (&tree, path, None);
     while !rest.is_empty() {
-        // Keys may have dots in them: the longest that fits.
+        // Keys can contain dots, so use the longest key that matches.
         let bare = rest.trim_start_matches(['.', '[']);
         let fits = |entry: &&Entry| {
             bare.strip_prefix(entry.name.as_str())
@@ -196,7 +199,7 @@ fn place_of(text: &str, path: &str) -> Option<u64> {
         };
         let Some(found) = within.0.iter().filter(fits).max_by_key(|entry| entry.name.len()) else { break };
         within = &found.value.value;
-        // A scalar may stand below its key.
+        // A scalar can be on the line after its key.
         place = Some(if within.0.is_empty() { found.value.referenced.line() } else { found.line });
         rest = bare[found.name.len()..].trim_start_matches(']');
     }
@@ -234,13 +237,13 @@ impl Failure for SpecError {
     }
 }
 
-/// Parses a YAML document (JSON is YAML) as `T`. Enum values may be in any case, and empty documents may follow.
+/// Parses a YAML or JSON document as `T`. Enum values are case-insensitive, and trailing empty documents are ignored.
 ///
 /// # Errors
-/// Malformed text, unknown or repeated keys, wrong types, or more than [`MAX_TEXT_BYTES`].
+/// Fails on syntax errors, unknown or duplicate keys, wrong types, or text larger than [`MAX_TEXT_BYTES`].
 pub fn from_yaml<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, SpecError> {
     too_large(file, text, MAX_TEXT_BYTES)?;
-    // A type that wants no number answers `.inf` in its own words.
+    // Pass `.inf` and `.nan` through, so that the target type can report its own error.
     let options = serde_saphyr::options! {
         non_finite_float_policy: serde_saphyr::options::NonFiniteFloatPolicy::PassThrough,
     };
@@ -260,7 +263,7 @@ pub fn from_yaml<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, SpecE
     })
 }
 
-/// Cuts off trailing `---` lines that only comments follow.
+/// Removes trailing `---` markers that are followed only by comments.
 fn without_empty_documents(text: &str) -> &str {
     let is_blank = |line: &str| line.trim().is_empty() || line.trim_start().starts_with('#');
     let is_marker = |line: &str, marker: &str| {
@@ -279,22 +282,23 @@ fn without_empty_documents(text: &str) -> &str {
     text
 }
 
-/// Splits a message from its line and column. Below a key with two forms, each level of nesting adds a place; the first
-/// one is the error's.
+/// Splits a parser message into its text and its line and column. Each enclosing untagged enum appends another
+/// position, and the first one is the error's.
 fn placed(full: &str) -> (&str, Option<(u64, u64)>) {
     let Some((message, place)) = full.split_once(" at line ") else { return (full, None) };
     let numbers = place.split(" at line ").next().unwrap_or_default().split_once(", column ");
     (message, numbers.and_then(|(line, column)| Some((line.parse().ok()?, column.parse().ok()?))))
 }
 
-/// Parses a JSON document as `T`. Errors as [`from_yaml`].
+/// Parses a JSON document as `T`, with the same errors as [`from_yaml`].
 pub fn from_json<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, SpecError> {
     parse_json(file, text, MAX_TEXT_BYTES)
 }
 
-/// Parses a JSON document of at most so many bytes as `T`, with enum values in any case. Errors as [`from_yaml`].
+/// Parses a JSON document of at most `max_bytes` as `T`, with case-insensitive enum values.
 ///
-/// For documents that Stead prints and reads back: `"schema": 1` is allowed, and a higher version is reported as such.
+/// Use this for documents that Stead prints and later reads back. `"schema": 1` is accepted, and a higher version is
+/// reported as a newer format.
 pub fn from_json_within<T: DeserializeOwned>(
     file: &str,
     text: &str,
@@ -313,7 +317,7 @@ pub fn from_json_within<T: DeserializeOwned>(
     parsed.map(|AnyCase(value)| value)
 }
 
-/// The version that a document states. Its other keys are skipped.
+/// Reads only a document's version.
 #[derive(Deserialize)]
 struct Version {
     schema: u64,
@@ -380,7 +384,8 @@ fn build(file: &str, text: &str, line: Option<u64>, column: Option<u64>, message
     SpecError { file: file.to_owned(), line, column, key, message, suggestion }
 }
 
-/// Names what copying from a web page or a word processor has put into the line of an error. It is hard to see there.
+/// Detects hard-to-spot characters on an error's line, which usually come from copying text from a web page or word
+/// processor.
 fn likely_cause(text: &str, line: Option<u64>) -> Option<&'static str> {
     if text.lines().all(|line| line.trim().is_empty() || line.starts_with('#')) {
         return Some("the file is empty");
@@ -389,14 +394,14 @@ fn likely_cause(text: &str, line: Option<u64>) -> Option<&'static str> {
     match line {
         _ if line.trim_start().starts_with("```") => Some("remove the Markdown code fence"),
         _ if line.trim_start().starts_with("//") => Some("`//` does not start a comment"),
-        _ if line.contains(['\u{a0}', '\u{202f}', '\u{3000}']) => Some("the line has a non-breaking space"),
-        _ if line.contains(['\u{200b}', '\u{2060}']) => Some("the line has a zero-width character"),
-        _ if line.contains(['“', '”', '‘', '’']) => Some("the line has typographic quotes"),
+        _ if line.contains(['\u{a0}', '\u{202f}', '\u{3000}']) => Some("the line contains a non-breaking space"),
+        _ if line.contains(['\u{200b}', '\u{2060}']) => Some("the line contains a zero-width character"),
+        _ if line.contains(['“', '”', '‘', '’']) => Some("the line contains typographic quotes"),
         _ => None,
     }
 }
 
-/// The last `word:` on the line before the column: the key whose value is wrong.
+/// Returns the key of the invalid value, which is the last `key:` before the column.
 fn key_before(text: &str, line: u64, column: u64) -> Option<String> {
     let line = text.lines().nth(usize::try_from(line).ok()?.checked_sub(1)?)?;
     let head: String = line.chars().take(usize::try_from(column).ok()?.saturating_sub(1)).collect();
@@ -424,7 +429,7 @@ mod tests {
             error("name: demo\nimage: x\nnodes: 3\nnetwrks: []\n").ends_with("did you mean \"networks\"?")
         );
         let bad = error("name: Demo\nimage: x\nnodes: 3\n");
-        assert!(bad.starts_with("c.yaml:1:7: cluster name \"Demo\" may hold"), "{bad}");
+        assert!(bad.starts_with("c.yaml:1:7: cluster name \"Demo\" must contain"), "{bad}");
         assert!(error("name: demo\nname: demo\n").contains("duplicate"));
         assert!(error("").contains("c.yaml"));
     }
@@ -496,20 +501,20 @@ mod tests {
             networks:\n- name: lan\n  ipv4: 10.0.0.0/8\n- name: wan\n  nodes: [a]\n  ipv4: 10.1.0.0/30\n  \"mtu\" : 1\n\
             nodes: 3\n\
             services:\n  -\n    name: x\n    memory: 5\n";
-        // Not that of a network's name or nodes.
+        // A top-level key takes precedence over a nested key with the same name.
         assert_eq!(place_of(text, "name"), Some(2));
         assert_eq!(place_of(text, "nodes"), Some(14));
-        // Paths.
+        // Key paths resolve to the exact entry.
         assert_eq!(place_of(text, "networks[0].ipv4"), Some(9));
         assert_eq!(place_of(text, "networks[1].ipv4"), Some(12));
         assert_eq!(place_of(text, "networks[1]"), Some(10));
         assert_eq!(place_of(text, "networks[1].mtu"), Some(13));
         assert_eq!(place_of(text, "machine.memory"), Some(4));
         assert_eq!(place_of(text, "services[0].memory"), Some(18));
-        // As far as the text has it.
+        // A missing key falls back to its nearest parent.
         assert_eq!(place_of(text, "machine.cpus"), Some(3));
         assert_eq!(place_of(text, "networks[2].ipv4"), Some(7));
-        // Names at any depth: of several none is better than another.
+        // A bare name matches at any depth, but only if it is unique.
         assert_eq!(place_of(text, "mtu"), Some(13));
         assert_eq!(place_of(text, "memory"), None);
         assert_eq!(place_of(text, "ipv6"), None);

@@ -1,7 +1,7 @@
-//! The client of the agent API: one value per node.
+//! Client for the agent API. Each [`Client`] talks to one node.
 //!
-//! Owns the requests and, in [`transport`], their connections. Does not own routes into the node's network: a [`Dial`]
-//! makes the connection.
+//! This module defines the requests, and [`transport`] manages their connections. Reaching the node's network is left
+//! to a [`Dial`] implementation.
 
 mod protocol1;
 mod transport;
@@ -49,19 +49,18 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use transport::{Closing, Sender, empty};
 
-/// Size of the pieces in which files are sent, in bytes.
+/// Chunk size for file uploads, in bytes.
 const CHUNK: usize = 64 * 1024;
 
-/// A connection being made.
 pub type DialFuture<'a> = Pin<Box<dyn Future<Output = io::Result<TcpStream>> + Send + 'a>>;
 
 /// Opens TCP connections to nodes, e.g. from another network namespace.
 pub trait Dial: Send + Sync {
-    /// Connects. The caller sets the time limit.
+    /// Connects to `address`. The caller applies the timeout.
     fn dial(&self, address: SocketAddr) -> DialFuture<'_>;
 }
 
-/// Connects from the network namespace this process is in.
+/// Connects from the current network namespace.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DirectDialer;
 
@@ -71,28 +70,27 @@ impl Dial for DirectDialer {
     }
 }
 
-/// Time limits of a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
-    /// For TCP and TLS.
+    /// Covers the TCP connection and the TLS handshake.
     pub connect: Duration,
-    /// For the answer to a quick request, and for the headers of an answer that streams.
+    /// Covers the response to a short request, or the headers of a streaming response.
     pub request: Duration,
-    /// For the answer to an engine action: making a token, joining, removing.
+    /// Covers engine operations, such as creating a token or joining and removing members.
     pub engine: Duration,
-    /// For the answer to `put_files` once everything is sent.
+    /// Covers the response to `put_files`, counted from the end of the upload.
     pub unpack: Duration,
 }
 
 impl Default for Timeouts {
-    /// Connecting 3 s, requests 10 s, engine actions and unpacking 180 s (an emulated node is slow).
+    /// The engine and unpack timeouts are long because emulated nodes are slow.
     fn default() -> Self {
         let engine = Duration::from_secs(180);
         Self { connect: Duration::from_secs(3), request: Duration::from_secs(10), engine, unpack: engine }
     }
 }
 
-/// A client of one node. Clones share its idle connections.
+/// Client for one node's agent. Clones share the idle connections.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -117,7 +115,7 @@ impl std::fmt::Debug for Client {
     }
 }
 
-/// A streamed answer: pieces of a log or of a tar archive.
+/// A streaming response body: log output or a tar archive.
 #[derive(Debug)]
 pub struct Chunks {
     operation: &'static str,
@@ -126,10 +124,10 @@ pub struct Chunks {
 }
 
 impl Chunks {
-    /// The next piece; `None` at the end. Cancel-safe.
+    /// Returns the next chunk, or `None` at the end of the stream. Cancel-safe.
     ///
     /// # Errors
-    /// [`ClientError::Unreachable`] when the stream ends early.
+    /// Returns [`ClientError::Unreachable`] if the stream is truncated.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, ClientError> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await.transpose()
     }
@@ -156,10 +154,7 @@ impl Stream for Chunks {
 }
 
 impl Client {
-    /// A client for `node` at `address`. Nothing is connected yet.
-    ///
-    /// # Errors
-    /// [`ClientError::Identity`].
+    /// Creates a client for `node` at `address`. The client connects on the first request.
     pub fn new(
         identity: &Identity,
         node: &NodeName,
@@ -180,10 +175,8 @@ impl Client {
             timeouts: Timeouts::default(),
         })
     }
-    /// A client of another node of the cluster, with the same identity and way there; costs less than [`Client::new`].
-    ///
-    /// # Errors
-    /// [`ClientError::Identity`].
+    /// Creates a client for another node of the same cluster. This reuses the identity and the dialer, so it is cheaper
+    /// than [`Client::new`].
     pub fn beside(&self, node: &NodeName, address: SocketAddr) -> Result<Self, ClientError> {
         let name =
             tls::server_name(node).map_err(|source| ClientError::Identity { node: node.clone(), source })?;
@@ -191,28 +184,25 @@ impl Client {
         let inner = Inner { node: node.clone(), address, name, tls, dialer, idle: Mutex::default() };
         Ok(Self { inner: Arc::new(inner), timeouts: self.timeouts })
     }
-    /// The same client, sharing its connections, with other time limits.
+    /// Returns a client that shares this client's connections but uses different timeouts.
     pub fn with_timeouts(&self, timeouts: Timeouts) -> Self {
         Self { inner: Arc::clone(&self.inner), timeouts }
     }
-    /// The node's name.
     pub fn node(&self) -> &NodeName {
         &self.inner.node
     }
 
-    /// The node's status, as the agent last observed it.
-    ///
-    /// # Errors
-    /// [`ClientError`], as for every request.
+    /// Returns the node's status as the agent last observed it.
     pub async fn status(&self) -> Result<NodeStatus, ClientError> {
         self.get("read status", "/v1/status").await
     }
 
-    /// The log of a service, or the node's own when `service` is `None`. `tail` keeps only that many last lines; with
-    /// `follow` the stream goes on until it is dropped.
+    /// Streams a service's log, or the node's own log if `service` is `None`.
+    ///
+    /// `tail` limits the output to the last N lines. With `follow`, the stream stays open until it is dropped.
     ///
     /// # Errors
-    /// As for every request; 404 for a service that does not exist, with the names as hint.
+    /// The agent responds with 404 for an unknown service, and lists the existing services in the hint.
     pub async fn logs(
         &self,
         service: Option<&str>,
@@ -227,15 +217,16 @@ impl Client {
         self.stream("read logs", &target).await
     }
 
-    /// Starts a command.
+    /// Starts a command on the node.
+    ///
+    /// A command that cannot be executed is not an error: it exits with code 126 or 127.
     ///
     /// # Errors
-    /// As for every request; [`ClientError::TooLong`]. A command that cannot be run is not an error: it exits with 126 or
-    /// 127.
+    /// Returns [`ClientError::TooLong`] if the request does not fit in one frame.
     pub async fn exec(&self, request: &ExecRequest) -> Result<ExecSession, ClientError> {
         let operation = "run a command";
         let first = Frame::Request(request.clone());
-        // Before the connection, so that the node is not left waiting.
+        // Check the size before connecting, so that the node does not wait for a frame that never arrives.
         if let Err(FrameError::TooLong { length }) = frame::encode(&first, &mut BytesMut::new()) {
             return Err(ClientError::TooLong { operation, node: self.node().clone(), length });
         }
@@ -246,7 +237,7 @@ impl Client {
         let mut sender = self.connect_closing(operation, Closing::Abort).await?;
         let answer = self.answer(operation, &mut sender, upgrade, self.timeouts.request).await?;
         if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(self.protocol(operation, format!("status {} instead of 101", answer.status())));
+            return Err(self.protocol(operation, format!("expected HTTP status 101, got {}", answer.status())));
         }
         let upgraded =
             hyper::upgrade::on(answer).await.map_err(|error| self.transport_error(operation, error))?;
@@ -259,18 +250,19 @@ impl Client {
         Ok(session)
     }
 
-    /// A tar archive of the file or tree at `path`, as a stream. The top entry is named by the last part of `path`.
+    /// Streams a tar archive of the file or directory at `path`. The top-level entry is named after the last component
+    /// of `path`.
     ///
     /// # Errors
-    /// As for every request; 404 when there is no such path.
+    /// The agent responds with 404 if the path does not exist.
     pub async fn get_files_stream(&self, path: &str) -> Result<Chunks, ClientError> {
         self.stream("read files", &format!("/v1/files?path={}", query::encode(path))).await
     }
 
-    /// Writes a tar archive of the file or tree at `path` to `writer`; returns its length in bytes.
+    /// Writes a tar archive of the file or directory at `path` to `writer`, and returns its size in bytes.
     ///
     /// # Errors
-    /// As for every request, and [`ClientError::Local`] when `writer` fails.
+    /// Returns [`ClientError::Local`] if `writer` fails.
     pub async fn get_files(
         &self,
         path: &str,
@@ -288,12 +280,9 @@ impl Client {
         Ok(total)
     }
 
-    /// Whether `path` is a directory or a link to one; false when it is something else or nothing.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Returns whether `path` is a directory or a symlink to one. Returns false if the path does not exist.
     pub async fn is_directory(&self, path: &str) -> Result<bool, ClientError> {
-        // The kernel finds "." in directories only. Nobody takes the tar, so that the node stops packing at once.
+        // "PATH/." resolves only for directories. Dropping the stream makes the node stop packing immediately.
         match self.get_files_stream(&format!("{}/.", path.trim_end_matches('/'))).await {
             Ok(_) => Ok(true),
             Err(ClientError::Status { code: 400 | 404, .. }) => Ok(false),
@@ -301,13 +290,13 @@ impl Client {
         }
     }
 
-    /// Unpacks a tar archive in the directory `path`. An archive with entries outside that directory is refused.
+    /// Extracts a tar archive into the directory `path`. The agent rejects entries that escape the directory.
     ///
     /// # Errors
-    /// As for every request, and [`ClientError::Local`] when `tar` fails.
+    /// Returns [`ClientError::Local`] if reading `tar` fails.
     pub async fn put_files(&self, path: &str, tar: &mut (impl AsyncRead + Unpin)) -> Result<(), ClientError> {
         let operation = "write files";
-        // The next piece is read while one is sent.
+        // Read the next chunk while the previous one is being sent.
         let (pieces, receiver) = mpsc::channel::<io::Result<hyper::body::Frame<Bytes>>>(1);
         let body = StreamBody::new(stream::unfold(receiver, |mut receiver| async move {
             receiver.recv().await.map(|piece| (piece, receiver))
@@ -335,8 +324,9 @@ impl Client {
                         }
                     }
                     Err(source) => {
-                        // The node must see an error, or it would take half an archive for a whole one.
-                        let _ = pieces.send(Err(io::Error::other("the sender failed"))).await;
+                        // Abort the body with an error, so that the node does not treat a truncated archive as
+                        // complete.
+                        let _ = pieces.send(Err(io::Error::other("the client failed to read the archive"))).await;
                         return Err(ClientError::Local { operation, node: self.node().clone(), source });
                     }
                 }
@@ -353,103 +343,73 @@ impl Client {
         }
     }
 
-    /// The status of the node's engine, asked for now; [`Self::status`] reports what was last observed.
+    /// Queries the engine's current status. In contrast, [`Self::status`] returns the last observed status.
     ///
     /// # Errors
-    /// As for every request; 404 when the node has no engine.
+    /// The agent responds with 404 if the node has no engine.
     pub async fn engine(&self) -> Result<EngineStatus, ClientError> {
-        self.get("read the engine's status", "/v1/engine").await
+        self.get("read the engine status", "/v1/engine").await
     }
-    /// A one-time token with which another member may join.
+    /// Creates a one-time join token for a new member.
     ///
     /// # Errors
-    /// As for every request; 502 when the engine refuses, as for all engine actions.
+    /// Like all engine operations, fails with status 502 if the engine rejects the request.
     pub async fn join_token(&self, request: &JoinTokenRequest) -> Result<Token, ClientError> {
-        if request.replaces && self.speaks_v1("make a join token").await? {
+        if request.replaces && self.speaks_v1("create a join token").await? {
             return self.replace_member_v1(request).await;
         }
         self.request_join_token(request).await
     }
     async fn request_join_token(&self, request: &JoinTokenRequest) -> Result<Token, ClientError> {
-        self.post("make a join token", "/v1/engine/join-token", request, self.timeouts.engine).await
+        self.post("create a join token", "/v1/engine/join-token", request, self.timeouts.engine).await
     }
-    /// Makes the node join a cluster; returns once it is a member.
-    ///
-    /// # Errors
-    /// As [`Self::join_token`].
+    /// Joins the node to a cluster, and waits until it is a member.
     pub async fn join(&self, request: &JoinRequest) -> Result<EngineStatus, ClientError> {
-        self.post("join the engine's cluster", "/v1/engine/join", request, self.timeouts.engine).await
+        self.post("join the cluster", "/v1/engine/join", request, self.timeouts.engine).await
     }
-    /// What the engine's own client needs. The engine then trusts the client's certificate.
+    /// Returns the settings that the engine's own client needs, and makes the engine trust that client's certificate.
     ///
     /// # Errors
-    /// As [`Self::join_token`]; [`ClientError::Unsupported`] for an agent of protocol 1, which has [`Self::trust_token`].
+    /// Returns [`ClientError::Unsupported`] for a protocol 1 agent; use [`Self::trust_token`] instead.
     pub async fn access(&self, request: &AccessRequest) -> Result<Access, ClientError> {
-        self.post("get access to the engine", "/v1/engine/access", request, self.timeouts.engine).await
+        self.post("get engine credentials", "/v1/engine/access", request, self.timeouts.engine).await
     }
-    /// A one-time token with which a client can add its own certificate to the trust store of Incus or LXD.
-    ///
-    /// # Errors
-    /// As [`Self::join_token`].
+    /// Creates a one-time token that lets a client add its certificate to the Incus or LXD trust store.
     pub async fn trust_token(&self, request: &TrustTokenRequest) -> Result<Token, ClientError> {
-        self.post("make a trust token", "/v1/engine/trust-token", request, self.timeouts.engine).await
+        self.post("create a trust token", "/v1/engine/trust-token", request, self.timeouts.engine).await
     }
     /// Removes another member from the engine's cluster.
-    ///
-    /// # Errors
-    /// As [`Self::join_token`].
     pub async fn remove_member(&self, request: &RemoveMemberRequest) -> Result<(), ClientError> {
         if self.speaks_v1("remove a member").await? {
             return self.remove_member_v1(request).await;
         }
         self.post_empty("remove a member", "/v1/engine/remove", request, self.timeouts.engine).await
     }
-    /// Restores a member whose removal began and did not finish.
-    ///
-    /// # Errors
-    /// As [`Self::join_token`].
+    /// Restores a member after an interrupted removal.
     pub async fn restore_member(&self, request: &RestoreMemberRequest) -> Result<(), ClientError> {
         self.post_empty("restore a member", "/v1/engine/restore", request, self.timeouts.engine).await
     }
-    /// Has the engine write a backup of its cluster into its directory [`stead_model::agent::BACKUP`].
-    ///
-    /// # Errors
-    /// As [`Self::join_token`].
+    /// Makes the engine write a cluster backup to [`stead_model::agent::BACKUP`] in its directory.
     pub async fn back_up(&self) -> Result<(), ClientError> {
-        self.post_empty("make a backup", "/v1/engine/backup", &(), self.timeouts.engine).await
+        self.post_empty("create a backup", "/v1/engine/backup", &(), self.timeouts.engine).await
     }
-    /// Ends the node's membership, or makes its cluster again from a backup.
-    ///
-    /// # Errors
-    /// As [`Self::join_token`].
+    /// Resets the node's cluster membership, or recreates its cluster from a backup.
     pub async fn reset(&self, request: &ResetRequest) -> Result<(), ClientError> {
         self.post_empty("reset the engine", "/v1/engine/reset", request, self.timeouts.engine).await
     }
-    /// Stops the node's workloads, which run again when it does: to be asked of all nodes before any is shut down.
-    ///
-    /// # Errors
-    /// As [`Self::join_token`].
+    /// Stops the node's workloads until its next boot. Call this on every node before shutting any of them down.
     pub async fn rest(&self) -> Result<(), ClientError> {
         self.post_empty("stop the workloads", "/v1/engine/rest", &(), self.timeouts.engine).await
     }
-    /// Instances of the whole cluster.
-    ///
-    /// # Errors
-    /// As [`Self::join_token`].
+    /// Lists the instances on all cluster members.
     pub async fn instances(&self) -> Result<Vec<InstanceStatus>, ClientError> {
         self.get("list instances", "/v1/engine/instances").await
     }
-    /// Reboots the node. The reboot has begun when this returns.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Reboots the node. Returns as soon as the reboot has started.
     pub async fn reboot(&self, request: &StopRequest) -> Result<(), ClientError> {
         self.post_empty("reboot", "/v1/reboot", request, self.timeouts.request).await
     }
-    /// Shuts the node down. The shutdown has begun when this returns.
-    ///
-    /// # Errors
-    /// [`ClientError`].
+    /// Shuts the node down. Returns as soon as the shutdown has started.
     pub async fn shutdown(&self, request: &StopRequest) -> Result<(), ClientError> {
         self.post_empty("shut down", "/v1/shutdown", request, self.timeouts.request).await
     }

@@ -1,8 +1,8 @@
-//! Support for agents of protocol 1, which run until their node boots a newer image.
+//! Compatibility with protocol 1 agents, which keep running until their node boots a newer image.
 //!
-//! Their status lacks some keys, and they ignore the options that protocol 2 added to removals and joins. Ignoring those
-//! would delete instances, so the client performs the same checks itself. Such agents only run Incus and LXD. Their
-//! messages are released and cannot change, so this module may match on their text.
+//! These agents omit some status fields, and ignore the options that protocol 2 added to removals and joins. Ignoring
+//! those options would delete instances, so the client performs the checks itself. Protocol 1 agents run only Incus and
+//! LXD. Their error messages are already released and cannot change, so this module can safely match on them.
 
 use super::Client;
 use crate::{ClientError, Event};
@@ -14,17 +14,17 @@ use stead_model::{
 };
 use tokio::time::timeout;
 
-/// The error text for a route that the agent does not have.
+/// Error message that a protocol 1 agent returns for an unknown route.
 pub(super) const NO_ROUTE: &str = "no such path in the agent API";
-/// Part of the error text for a join token whose member is unreachable and still has instances.
+/// Part of the error message for a join token request when the member is unreachable and still has instances.
 const STALE_MEMBER: &str = "is a member that does not answer and still holds";
-/// Most output of a database query that is read, in bytes.
+/// Maximum output to read from a database query, in bytes.
 const MAX_OUTPUT: usize = 16 << 20;
 /// `nodes.state` of an evacuated member in the engine's database.
 const EVACUATED: u8 = 2;
 const REMOVE: &str = "remove a member";
 
-/// Adds the keys of protocol 2 to a node's status. Other answers are the same in both versions.
+/// Adds the protocol 2 fields to a node status. Other responses are identical in both versions.
 pub(super) fn complete_status(answer: &mut Value) {
     let mut events = Vec::new();
     for entry in objects(answer, "timeline") {
@@ -82,7 +82,7 @@ struct MemberRows {
 struct Stranded {
     project: String,
     name: String,
-    /// Whether it ran before the evacuation.
+    /// Whether the instance was running before the evacuation.
     ran: bool,
 }
 
@@ -96,7 +96,7 @@ impl Stranded {
 }
 
 impl MemberRows {
-    /// Each result has a prefix, so that it can be found in the table that the engine's client prints.
+    /// Builds the SQL query. Each result has a prefix, so it can be found in the table that the engine's client prints.
     fn query(member: &NodeName, address: Option<SocketAddr>) -> String {
         // Neither a node name nor an address can contain a quote.
         let by_address = address.map(|address| format!(" OR nodes.address='{address}'")).unwrap_or_default();
@@ -124,7 +124,7 @@ impl MemberRows {
         }
     }
 
-    /// The reason why an agent of protocol 2 would refuse the removal.
+    /// Returns the reason why a protocol 2 agent would reject the removal, if any.
     fn obstacle(&self, request: &RemoveMemberRequest) -> Option<String> {
         let member = &request.member;
         if self.names.len() > 1 {
@@ -139,7 +139,7 @@ impl MemberRows {
         }
         let all = [&self.persistent[..], &self.ephemeral].concat();
         (request.force && request.if_unused && !all.is_empty())
-            .then(|| format!("removing {member} by force would delete its instances: {}", all.join(", ")))
+            .then(|| format!("force-removing {member} would delete its instances: {}", all.join(", ")))
     }
 }
 
@@ -151,7 +151,7 @@ impl Client {
             return Err(ClientError::WouldLoseData { operation: REMOVE, node: self.node().clone(), why });
         }
         if request.stays {
-            // The agent would ignore the key and remove the member. The removal that follows evacuates it.
+            // The agent would ignore this option and remove the member. The later removal evacuates the member instead.
             return Ok(());
         }
         let member = rows.names.first().map_or(request.member.as_str(), String::as_str);
@@ -166,8 +166,8 @@ impl Client {
         }
     }
 
-    /// Moves the instances that an evacuation has only stopped to this agent's node, and starts those that ran. LXD 5.0
-    /// leaves instances behind in this way. Returns whether there were any.
+    /// Moves stranded instances to this agent's node, and starts the ones that were running. Returns whether any were
+    /// found. An evacuation on LXD 5.0 can stop instances without moving them.
     async fn take_over_stranded(&self, request: &RemoveMemberRequest) -> Result<bool, ClientError> {
         let engine = self.engine_facts().await?;
         let stranded = self.member_rows(engine, request).await?.stranded;
@@ -185,7 +185,7 @@ impl Client {
     /// [`Client::join_token`] with `replaces`, for protocol 1.
     pub(super) async fn replace_member_v1(&self, request: &JoinTokenRequest) -> Result<Token, ClientError> {
         match self.request_join_token(request).await {
-            // The agent reports this only after it has found that the member is not running.
+            // The agent returns this error only after confirming that the member is not running.
             Err(ClientError::Status { body, .. }) if body.error.contains(STALE_MEMBER) => {
                 self.remove_v1(request.member.as_str(), true).await?;
                 self.request_join_token(request).await
@@ -220,7 +220,7 @@ impl Client {
         let request = ExecRequest { command, environment: Default::default(), cwd: None, tty: None };
         let (mut input, mut output) = self.exec(&request).await?.split();
         let read = async {
-            // If the command has already exited, its output says why.
+            // Ignore the error: if the command has already exited, its output gives the reason.
             let _ = input.close_stdin().await;
             let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
             while stdout.len() + stderr.len() <= MAX_OUTPUT {
@@ -238,7 +238,7 @@ impl Client {
                     None => break,
                 }
             }
-            Err(self.protocol(operation, "the command's output is incomplete or too long"))
+            Err(self.protocol(operation, "the command's output is truncated or exceeds the size limit"))
         };
         timeout(self.timeouts.engine, read)
             .await

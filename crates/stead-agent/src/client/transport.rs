@@ -1,5 +1,6 @@
-//! Connections of the client: time limits, idle connections, and the classes of failures. Quick requests reuse idle
-//! connections; a request that streams or changes something gets a connection of its own.
+//! Connection handling for the agent client: timeouts, connection reuse and error classification.
+//!
+//! Short read-only requests reuse idle connections. Requests that stream or change state open a new connection.
 
 use super::{Chunks, Client, Inner, protocol1};
 use crate::error::{ClientError, find};
@@ -17,21 +18,21 @@ use std::{error::Error as StdError, io, sync::PoisonError, time::Duration};
 use stead_model::agent::{ErrorBody, FIRST_PROTOCOL, PROTOCOL, PROTOCOL_HEADER};
 use tokio::{net::TcpStream, time::timeout};
 
-/// Longest JSON answer read, in bytes. The status of a node with 500 timeline events takes about 50 KiB; the instance
-/// list of a large cluster may take a few MiB.
+/// Maximum size of a JSON response, in bytes. A node status with 500 timeline events is about 50 KiB, and the instance
+/// list of a large cluster can reach a few MiB.
 const MAX_ANSWER: usize = 16 << 20;
-/// Idle connections kept: enough for one poller and one user.
+/// Maximum number of idle connections: one for a poller and one for other requests.
 const MAX_IDLE: usize = 2;
-/// An idle connection without an answer for this long may lead to a node that is gone; asking again costs little.
+/// Response timeout on a reused connection. It is short because the node may be gone, and a retry is cheap.
 const KEPT_ANSWER: Duration = Duration::from_secs(2);
 
-/// How a connection ends when it is dropped or this process is killed.
+/// How a connection closes when it is dropped or this process is killed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Closing {
-    /// Once all sent data is delivered.
+    /// Closes after all sent data has been delivered.
     Orderly,
-    /// At once, for `exec`: a node whose command does not read its standard input stops reading too, and would never
-    /// see an end that is queued behind unsent data.
+    /// Resets the connection immediately. `exec` needs this: if the command does not read its standard input, the node
+    /// stops reading too, and never sees a FIN that is queued behind unsent data.
     Abort,
 }
 
@@ -39,7 +40,7 @@ pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
 pub(super) type Sender = SendRequest<Body>;
 
 impl Client {
-    /// A quick request without effects, on an idle connection when there is one.
+    /// Sends a short read-only request, reusing an idle connection if one is available.
     pub(super) async fn get<T: DeserializeOwned>(
         &self,
         operation: &'static str,
@@ -53,7 +54,7 @@ impl Client {
                     self.keep(sender);
                     return Ok(value);
                 }
-                // The node may have closed the connection or rebooted: a new connection shows which.
+                // The node may have closed the connection or rebooted. Retry on a new connection.
                 Err(ClientError::Unreachable { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -96,7 +97,7 @@ impl Client {
         Ok(Chunks { operation, client: self.clone(), body: answer.into_body() })
     }
 
-    /// Whether the agent speaks protocol 1. The answer is not cached, because the node may boot another image.
+    /// Returns whether the agent uses protocol 1. The result is not cached, because the node may boot another image.
     pub(super) async fn speaks_v1(&self, operation: &'static str) -> Result<bool, ClientError> {
         let request = self.build(operation, Request::get("/v1/status"), empty())?;
         let mut sender = self.connect(operation).await?;
@@ -145,12 +146,12 @@ impl Client {
         let (sender, connection) = timeout(self.timeouts.connect, handshake)
             .await
             .map_err(|_| self.unreachable(operation, io::ErrorKind::TimedOut.into()))??;
-        // The request that meets an error of the connection reports it.
+        // Connection errors are reported by the request that hits them.
         tokio::spawn(connection.with_upgrades());
         Ok(sender)
     }
 
-    /// Sends a request and reads a JSON answer.
+    /// Sends a request and decodes the JSON response.
     async fn fetch<T: DeserializeOwned>(
         &self,
         operation: &'static str,
@@ -162,7 +163,7 @@ impl Client {
             let answer = self.exchange(operation, sender, request).await?;
             let version = protocol_of(answer.headers());
             let bytes = self.collect(operation, answer.into_body()).await?;
-            // Once it is ready, the connection's task has also seen the end of the answer.
+            // Wait until the connection task has also seen the end of the response, so the connection can be reused.
             let _ = sender.ready().await;
             decode(version, &bytes).map_err(|error| self.protocol(operation, error))
         };
@@ -171,7 +172,7 @@ impl Client {
             .unwrap_or_else(|_| Err(self.unreachable(operation, io::ErrorKind::TimedOut.into())))
     }
 
-    /// Sends a request and reads the headers of the answer.
+    /// Sends a request and waits for the response headers.
     pub(super) async fn answer(
         &self,
         operation: &'static str,
@@ -195,13 +196,13 @@ impl Client {
         self.check(operation, answer).await
     }
 
-    /// Turns an answer with an error status, or of a newer protocol version, into an error.
+    /// Converts a response with an error status or a newer protocol version into an error.
     pub(super) async fn check(
         &self,
         operation: &'static str,
         answer: Response<Incoming>,
     ) -> Result<Response<Incoming>, ClientError> {
-        // Checked first, because a newer version's body may have any form.
+        // Check the version first, because a newer agent may use a different body format.
         let theirs = protocol_of(answer.headers());
         if theirs > PROTOCOL {
             let node = self.node().clone();
@@ -213,7 +214,7 @@ impl Client {
         }
         let bytes = self.collect(operation, answer.into_body()).await?;
         let body = serde_json::from_slice(&bytes)
-            .unwrap_or_else(|_| ErrorBody { error: format!("status {code}"), hint: None });
+            .unwrap_or_else(|_| ErrorBody { error: format!("HTTP status {code}"), hint: None });
         if theirs < PROTOCOL && code == StatusCode::NOT_FOUND && body.error == protocol1::NO_ROUTE {
             return Err(ClientError::Unsupported { operation, node: self.node().clone() });
         }
@@ -269,8 +270,10 @@ impl Client {
         ClientError::Unreachable { operation, node: node.clone(), address: *address, source }
     }
 
-    /// Classifies a failure below HTTP: no trust, no connection, or no HTTP. With TLS 1.3 the node's refusal of our
-    /// certificate arrives only after our side of the handshake, so any read may return it.
+    /// Classifies a transport failure as a TLS, connection or protocol error.
+    ///
+    /// With TLS 1.3, the node rejects a client certificate only after the client has finished its handshake, so any
+    /// read can return a TLS error.
     pub(super) fn transport_error(
         &self,
         operation: &'static str,
@@ -295,13 +298,13 @@ impl Client {
     }
 }
 
-/// The protocol version that the sender of these headers speaks.
+/// Returns the protocol version announced in the headers.
 fn protocol_of(headers: &http::HeaderMap) -> u32 {
     let said = headers.get(PROTOCOL_HEADER).and_then(|v| v.to_str().ok());
     said.and_then(|v| v.parse().ok()).unwrap_or(FIRST_PROTOCOL)
 }
 
-/// Parses a JSON answer of this protocol version.
+/// Decodes a JSON response from an agent with the given protocol version.
 fn decode<T: DeserializeOwned>(version: u32, json: &[u8]) -> serde_json::Result<T> {
     if version > FIRST_PROTOCOL {
         return serde_json::from_slice(json);
@@ -313,9 +316,9 @@ fn decode<T: DeserializeOwned>(version: u32, json: &[u8]) -> serde_json::Result<
 
 fn prepare(tcp: &TcpStream, closing: Closing) -> io::Result<()> {
     use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
-    // Small requests and keystrokes must not wait for an acknowledgement.
+    // Disable Nagle's algorithm, which would delay small requests and keystrokes.
     tcp.set_nodelay(true)?;
-    // A node that vanished, e.g. a killed VM, closes nothing: keepalive ends a stream from it after half a minute.
+    // A killed VM does not close its connections. Keepalive probes detect this after 30 seconds.
     set_socket_keepalive(tcp, true)?;
     set_tcp_keepidle(tcp, Duration::from_secs(15))?;
     set_tcp_keepintvl(tcp, Duration::from_secs(5))?;

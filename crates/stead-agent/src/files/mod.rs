@@ -1,12 +1,12 @@
-//! Files between a client and a node: what both ends do with the tars that they travel in.
+//! Tar archives for copying files between a client and a node.
 //!
-//! Owns how a tree becomes a tar, and how a tar is unpacked without touching anything outside its target. Does not own
-//! the transport.
+//! Both sides use this module to pack a directory tree, and to unpack an archive without writing outside the target
+//! directory. Transferring the archive is left to the caller.
 
 pub mod pack;
 pub mod unpack;
 
-/// Key of the pax record by which a packer says what it left out: `PATH: REASON`. Other readers of tars pass over it.
+/// Key of the pax record that reports a skipped file, as `PATH: REASON`. Other tar readers ignore it.
 const SKIPPED: &str = "STEAD.skipped";
 
 #[cfg(test)]

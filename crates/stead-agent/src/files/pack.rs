@@ -1,9 +1,11 @@
-//! A tar of a file or tree.
+//! Packs a file or directory tree into a tar archive.
 //!
-//! Keeps modes, owners, times, symbolic links and FIFOs; leaves out extended attributes and what other filesystems of the
-//! kernel's own (proc, sysfs, cgroups, …) hold below the asked-for path. What cannot be packed (a socket, a device node, a
-//! file that cannot be read) is named in the tar, and the rest goes on. A file linked twice is packed twice: remembering
-//! every inode would not be bounded. Holes are packed as zeros: no reader needs to know sparse members.
+//! The archive preserves modes, owners, timestamps, symlinks and FIFOs. It omits extended attributes and the contents
+//! of pseudo-filesystems (proc, sysfs, cgroup and so on) that are mounted below the source path. Sockets, device nodes
+//! and unreadable files are skipped and reported in the archive.
+//!
+//! Hard-linked files are packed once per name, because tracking every inode would need unbounded memory. Holes are
+//! packed as zeros, so readers do not need sparse file support.
 
 use super::SKIPPED;
 use rustix::fs::{OFlags, fstatfs, statfs};
@@ -16,13 +18,13 @@ use std::{
 };
 use tar::{Builder, EntryType, Header, HeaderMode};
 
-/// Files of the kernel's own filesystems have sizes that say nothing (0, a page, the whole address space): they are read
-/// before their header is written, up to this. The largest that is whole is /proc/kallsyms, with some 10 MiB.
+/// Maximum size of a file on a pseudo-filesystem, in bytes. Such files report meaningless sizes, so they are read into
+/// memory before their header is written. The largest useful one is /proc/kallsyms, at about 10 MiB.
 const PSEUDO_FILE: u64 = 64 << 20;
-/// A tree deeper than this is a loop of mounts.
+/// A deeper tree is assumed to be a mount loop.
 const MAX_DEPTH: usize = 128;
-/// statfs(2) types of filesystems that hold the kernel's state, no files: proc, sysfs, cgroup, cgroup2, devpts, debugfs,
-/// tracefs, securityfs, bpf, binfmt_misc, mqueue, configfs, efivarfs, pstore.
+/// statfs(2) magic numbers of pseudo-filesystems: proc, sysfs, cgroup, cgroup2, devpts, debugfs, tracefs, securityfs,
+/// bpf, binfmt_misc, mqueue, configfs, efivarfs and pstore.
 const KERNEL_FILESYSTEMS: [u64; 14] = [
     0x9fa0,
     0x6265_6572,
@@ -40,7 +42,7 @@ const KERNEL_FILESYSTEMS: [u64; 14] = [
     0x6165_676c,
 ];
 
-/// What will be packed, known to exist.
+/// An existing file or directory to pack.
 #[derive(Debug)]
 pub struct Source {
     path: PathBuf,
@@ -48,24 +50,18 @@ pub struct Source {
 }
 
 impl Source {
-    /// Looks the path up. A symbolic link at its end is packed as a link, unless `/` follows it.
-    ///
-    /// # Errors
-    /// It does not exist or cannot be seen; the error names it.
+    /// Looks up `path`. A symlink in the last component is packed as a link, unless the path ends in `/`.
     pub fn find(path: PathBuf) -> io::Result<Self> {
         let metadata = fs::symlink_metadata(&path).map_err(|e| about(&path, e))?;
         Ok(Self { path, metadata })
     }
 
-    /// Whether it is a directory.
     pub fn is_dir(&self) -> bool {
         self.metadata.is_dir()
     }
 
-    /// Writes a tar of it alone. The top entry has the last part of the path as its name, `.` for `/`.
-    ///
-    /// # Errors
-    /// As [`Packer::add`].
+    /// Writes an archive that contains only this source. The top-level entry is named after the last path component, or
+    /// `.` for `/`.
     pub fn pack(&self, writer: &mut impl Write) -> io::Result<()> {
         let mut packer = Packer::new(writer);
         packer.add(self, self.path.file_name().unwrap_or(".".as_ref()))?;
@@ -73,27 +69,20 @@ impl Source {
     }
 }
 
-/// Writes one tar of several sources.
+/// Writes several sources into one tar archive.
 pub struct Packer<W: Write>(Builder<W>);
 
 impl<W: Write> Packer<W> {
-    /// Begins a tar.
     pub fn new(writer: W) -> Self {
         Self(Builder::new(writer))
     }
 
-    /// Adds a source; its top entry is called `name`.
-    ///
-    /// # Errors
-    /// Writing fails, or the tree cannot be followed (the error names the place).
+    /// Adds a source to the archive, using `name` for its top-level entry.
     pub fn add(&mut self, source: &Source, name: &OsStr) -> io::Result<()> {
         self.append(&source.path, Path::new(name), &source.metadata, 0)
     }
 
-    /// Ends the tar.
-    ///
-    /// # Errors
-    /// Writing fails.
+    /// Writes the end-of-archive marker.
     pub fn finish(mut self) -> io::Result<()> {
         self.0.finish()
     }
@@ -130,7 +119,7 @@ impl<W: Write> Packer<W> {
         depth: usize,
     ) -> io::Result<()> {
         if depth >= MAX_DEPTH {
-            return Err(about(path, io::Error::other("the tree is too deep")));
+            return Err(about(path, io::Error::other("the directory tree is nested too deeply")));
         }
         let entries = match fs::read_dir(path) {
             Ok(entries) => entries,
@@ -144,7 +133,7 @@ impl<W: Write> Packer<W> {
             let (path, name) = (entry.path(), name.join(entry.file_name()));
             let child = match fs::symlink_metadata(&path) {
                 Ok(child) => child,
-                // Gone meanwhile: a living tree.
+                // The file was deleted after the directory was listed.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
                 Err(e) => {
                     self.skip(&name, &e.to_string())?;
@@ -160,10 +149,10 @@ impl<W: Write> Packer<W> {
         Ok(())
     }
 
-    /// The header's size and the bytes that follow always agree, though the file grows or shrinks meanwhile: both come from
-    /// one bounded read of what was opened.
+    /// Appends a regular file. The data always matches the size in the header, even if the file grows or shrinks while
+    /// it is read.
     fn append_file(&mut self, path: &Path, name: &Path, mut header: Header) -> io::Result<()> {
-        // Not blocking, for what took the file's place meanwhile (a FIFO), and for /proc/kmsg.
+        // O_NONBLOCK avoids hanging on /proc/kmsg, or on a FIFO that has just replaced the file.
         let flags = (OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::NOCTTY).bits() as i32;
         let opened = File::options().read(true).custom_flags(flags).open(path);
         let (file, metadata) = match opened.and_then(|f| f.metadata().map(|m| (f, m))) {
@@ -172,7 +161,7 @@ impl<W: Write> Packer<W> {
             Err(e) => return self.skip(name, &e.to_string()),
         };
         if !metadata.is_file() {
-            return self.skip(name, "was replaced while it was read");
+            return self.skip(name, "was replaced while it was being read");
         }
         let size = metadata.len();
         if size == 0 || fstatfs(&file).is_ok_and(|s| of_the_kernel(s.f_type as u64)) {
@@ -183,7 +172,7 @@ impl<W: Write> Packer<W> {
                 Err(e) => return self.skip(name, &e.to_string()),
             }
             if content.len() as u64 > PSEUDO_FILE {
-                return self.skip(name, "has no size and more than 64 MiB");
+                return self.skip(name, "is a pseudo-file larger than 64 MiB");
             }
             header.set_size(content.len() as u64);
             return self.0.append_data(&mut header, name, content.as_slice());
@@ -192,16 +181,16 @@ impl<W: Write> Packer<W> {
         let mut content = Exactly { file, left: size, failed: None };
         self.0.append_data(&mut header, name, &mut content)?;
         match content.failed {
-            Some(e) => self.skip(name, &format!("{e}; its end is zeros")),
+            Some(e) => self.skip(name, &format!("{e}; the rest of the file was filled with zeros")),
             None => Ok(()),
         }
     }
 
-    /// Names what is not packed, or not as it is.
+    /// Records in the archive that a file was skipped or is incomplete.
     fn skip(&mut self, name: &Path, why: &str) -> io::Result<()> {
         let text = format!("{}: {why}", name.display());
         let bare = SKIPPED.len() + text.len() + 3;
-        // The length counts its own digits.
+        // A pax record's length includes the digits of the length field.
         let length = (1..).map(|digits| bare + digits).find(|n| n.to_string().len() + bare == *n);
         let record = format!("{} {SKIPPED}={text}\n", length.unwrap_or_default());
         let mut header = Header::new_ustar();
@@ -219,7 +208,7 @@ fn header_of(metadata: &Metadata) -> Header {
     header
 }
 
-/// Exactly so many bytes of a file: zeros once it has ended or failed.
+/// Reads an exact number of bytes from a file, padding with zeros after EOF or an error.
 struct Exactly {
     file: File,
     left: u64,

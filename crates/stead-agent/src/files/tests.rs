@@ -1,4 +1,4 @@
-//! What is packed and unpacked is what there was, or is named.
+//! Round-trip tests: every file is either copied intact or reported as skipped.
 
 use super::{
     pack::{Packer, Source},
@@ -46,7 +46,7 @@ fn special_files_are_copied_or_named_and_the_rest_goes_on() {
     let to = dir.path().join("to");
     fs::create_dir(&to).unwrap();
     let Err(UnpackError::Skipped { named, count }) = unpacked(&packed(&tree), &to, Top::Kept) else {
-        panic!("nothing was left out");
+        panic!("expected some entries to be skipped");
     };
     assert!(named.contains(&"tree/a/socket: is a socket".to_owned()), "{named:?}");
     assert_eq!(count, if device.is_ok() { 2 } else { 1 }, "{named:?}");
@@ -56,7 +56,7 @@ fn special_files_are_copied_or_named_and_the_rest_goes_on() {
     assert_eq!(fs::read_to_string(to.join("tree/z")).unwrap(), "last");
 }
 
-/// Their sizes are 0 or a page, whatever they hold.
+/// Pseudo-files report a size of 0 or one page, regardless of their contents.
 #[test]
 fn files_of_the_kernel_arrive_whole() {
     for file in ["/proc/version", "/sys/devices/virtual/net/lo/mtu", "/proc/sys/kernel/ostype"] {
@@ -66,7 +66,7 @@ fn files_of_the_kernel_arrive_whole() {
     }
 }
 
-/// Changes the file when its header has been written.
+/// A writer that resizes the source file after its header has been written.
 struct Meddler<'a> {
     tar: Vec<u8>,
     file: &'a Path,
@@ -185,12 +185,12 @@ fn a_tree_keeps_its_links_modes_and_times_under_another_name() {
     unpacked(&link, to.path(), Top::Kept).unwrap();
     assert!(
         fs::symlink_metadata(to.path().join("link.txt")).unwrap().is_symlink(),
-        "a link keeps its own name"
+        "a symlink should keep its own name"
     );
     fs::set_permissions(tree.join("closed"), fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// A header with this type and name, and its data.
+/// Appends an entry with a raw, unvalidated name.
 fn member(tar: &mut tar::Builder<Vec<u8>>, kind: u8, name: &str, mode: u32, link: &str, data: &[u8]) {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(tar::EntryType::new(kind));

@@ -1,10 +1,10 @@
-//! Unpacks a tar without touching anything outside the target directory, whatever the tar contains.
+//! Unpacks an untrusted tar archive without writing outside the target directory.
 //!
-//! The kernel opens every entry's parent *beneath* the target (openat2, `RESOLVE_BENEATH`), so that neither `..` nor a
-//! symbolic link, from the tar or already there, leads out. Entries are created under a temporary name in that
-//! directory and renamed, so that no file is seen half-written and no link is followed. For the target `/` links are
-//! resolved as usual, since nothing is outside. Device nodes are left out and named in an error at the end. Existing
-//! directories keep their mode and owner.
+//! Each entry's parent directory is opened with openat2 and `RESOLVE_BENEATH`, so neither `..` nor a symlink can escape
+//! the target. Entries are created under a temporary name and then renamed, so partial files are never visible and
+//! existing symlinks are not followed. If the target is `/`, symlinks resolve normally.
+//!
+//! Device nodes are skipped and reported in an error at the end. Existing directories keep their mode and owner.
 
 use super::SKIPPED;
 use rustix::{
@@ -25,65 +25,55 @@ use std::{
 };
 use tar::{Archive, Entry, EntryType, Header, PaxExtensions};
 
-/// Longest target of a symbolic link, in bytes: PATH_MAX.
+/// Maximum length of a symlink target, in bytes (PATH_MAX).
 const MAX_LINK: usize = 4096;
-/// How much padding after a tar's end is read, in bytes.
+/// Maximum padding to read after the end of the archive, in bytes.
 const MAX_PADDING: u64 = 1 << 20;
-/// Names of what was left out that an error shows.
+/// Maximum number of skipped entries that an error lists.
 const MAX_NAMED: usize = 20;
-/// Directories whose attributes are set when all else is there; those of more are set at once.
+/// Maximum number of directories whose attributes are deferred to the end. Further directories get theirs immediately.
 const MAX_LATER: usize = 100_000;
-/// Bytes of a pax header.
+/// Maximum size of a pax header, in bytes.
 const MAX_RECORDS: u64 = 64 << 10;
-/// How much is written at once; a piece of zeros becomes a hole.
+/// Write size in bytes. A chunk that contains only zeros becomes a hole.
 const PIECE: usize = 64 << 10;
 
-/// A tar was not unpacked, or only in part.
+/// An archive could not be unpacked, or was only partly unpacked.
 #[derive(Debug, thiserror::Error)]
 pub enum UnpackError {
-    /// The target directory cannot be used.
-    #[error("cannot unpack in {path}", path = path.display())]
+    /// The target directory cannot be opened.
+    #[error("cannot unpack into {path}", path = path.display())]
     Target {
-        /// The directory.
         path: PathBuf,
-        /// Why.
         #[source]
         source: io::Error,
     },
-    /// It is not a tar, or it is truncated.
-    #[error("cannot read the tar")]
+    /// The data is truncated or is not a tar archive.
+    #[error("cannot read the tar archive")]
     Read(#[source] io::Error),
-    /// An entry is not allowed.
-    #[error("the tar's entry {entry:?} {why}")]
+    /// An entry is unsafe or unsupported.
+    #[error("tar entry {entry:?} {why}")]
     Refused {
-        /// Its name.
         entry: String,
-        /// The rule it breaks.
         why: &'static str,
     },
-    /// Some entries were left out, by the packer or here. Everything else is unpacked.
-    #[error("not copied: {}", list(.named, .count))]
+    /// The sender or the receiver skipped some entries. All other entries were unpacked.
+    #[error("skipped files: {}", list(.named, .count))]
     Skipped {
-        /// `PATH: REASON` of the first of them.
+        /// The first skipped entries, as `PATH: REASON`.
         named: Vec<String>,
-        /// How many there are.
+        /// The total number of skipped entries.
         count: usize,
     },
-    /// An entry cannot be written.
     #[error("cannot write {entry:?}")]
     Write {
-        /// Its name.
         entry: String,
-        /// Why.
         #[source]
         source: io::Error,
     },
 }
 
-/// Whether the first entry of a tar is a directory; false for a tar without entries.
-///
-/// # Errors
-/// It cannot be read, or is no tar.
+/// Returns whether the first entry of an archive is a directory. Returns false for an empty archive.
 pub fn is_tree(reader: &mut impl Read) -> io::Result<bool> {
     let mut archive = Archive::new(reader);
     for entry in archive.entries()? {
@@ -100,21 +90,19 @@ fn list(named: &[String], count: &usize) -> String {
     named.join("; ") + &if more > 0 { format!("; and {more} more") } else { String::new() }
 }
 
-/// What becomes of the first part of the entries' names.
+/// How to rewrite the first component of each entry's path.
 #[derive(Debug, Clone, Copy)]
 pub enum Top<'a> {
-    /// It stays.
     Kept,
-    /// It is replaced.
     Renamed(&'a OsStr),
-    /// It is taken away: what is in a directory goes into the target itself.
+    /// Strips the component, so a directory's contents go directly into the target.
     Removed,
-    /// Everything goes below it.
+    /// Prepends a component to every path.
     Below(&'a OsStr),
 }
 
 impl Top<'_> {
-    /// For an archive whose top entry is `.`, which is no part of the other names.
+    /// Adapts the rule to an archive whose top-level entry is `.`, which does not appear in the other paths.
     fn of_nameless(self) -> Self {
         match self {
             Self::Renamed(name) | Self::Below(name) => Self::Below(name),
@@ -123,18 +111,18 @@ impl Top<'_> {
     }
 }
 
-/// A directory that exists.
+/// An existing directory to unpack into.
 #[derive(Debug)]
 pub struct Target {
     directory: OwnedFd,
     beneath: ResolveFlags,
-    /// Whether owners are set: only root may.
+    /// Whether to restore file ownership, which requires root.
     owner: bool,
-    /// Bits of modes that are set.
+    /// Mask of the mode bits to restore.
     modes: u32,
 }
 
-/// Whether this process's user namespace has more than one user.
+/// Returns whether the current user namespace maps more than one user.
 fn knows_others() -> bool {
     let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     let lengths = map.lines().filter_map(|range| range.split_ascii_whitespace().nth(2)?.parse::<u32>().ok());
@@ -142,10 +130,6 @@ fn knows_others() -> bool {
 }
 
 impl Target {
-    /// Opens it.
-    ///
-    /// # Errors
-    /// [`UnpackError::Target`].
     pub fn open(path: PathBuf) -> Result<Self, UnpackError> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = path.components().all(|c| c == Component::RootDir);
@@ -160,20 +144,21 @@ impl Target {
         Self { directory, beneath: beneath | ResolveFlags::NO_MAGICLINKS, owner, modes: 0o7777 }
     }
 
-    /// For what a stranger has packed: no program gets the rights of its owner or group.
+    /// Clears the setuid and setgid bits of unpacked files. Use this for archives from an untrusted source.
     pub fn without_rights(self) -> Self {
         Self { modes: 0o1777, ..self }
     }
 
-    /// Unpacks everything, in order.
+    /// Unpacks all entries in order.
     ///
     /// # Errors
-    /// The first entry that is refused or fails; earlier ones stay. [`UnpackError::Skipped`] at the end.
+    /// Stops at the first entry that is rejected or cannot be written; earlier entries stay in place. Returns
+    /// [`UnpackError::Skipped`] at the end if any entries were skipped.
     pub fn unpack(&self, reader: &mut impl Read, top: Top<'_>) -> Result<(), UnpackError> {
         let mut left_out = Skipped::default();
         let mut later = Vec::new();
         let unpacked = self.entries(&mut *reader, top, &mut left_out, &mut later);
-        // Also after a failure: directories are closed to others until they have their modes.
+        // Do this after a failure too, because new directories stay at mode 0700 until it runs.
         unpacked.and(self.finish(later))?;
         io::copy(&mut reader.take(MAX_PADDING), &mut io::sink()).map_err(UnpackError::Read)?;
         left_out.into_result()
@@ -203,16 +188,17 @@ impl Target {
         Ok(())
     }
 
-    /// Gives directories their modes and times.
+    /// Applies the deferred modes and timestamps of directories.
     fn finish(&self, later: Vec<Later>) -> Result<(), UnpackError> {
-        // The deepest first: what is done in a directory changes its times, and may not be allowed by its mode.
+        // Start with the deepest directory. Changing a child updates the parent's timestamps, and the parent's final
+        // mode may forbid the change.
         for Later { parts, made, header, shown } in later.into_iter().rev() {
             let parts: Vec<&OsStr> = parts.iter().map(|p| p.as_os_str()).collect();
             let directory = self.open_beneath(&parts).map_err(|e| self.explain(e, &|| shown.clone()))?;
             let failed = |source| UnpackError::Write { entry: shown.clone(), source };
-            // A link on its way may lead elsewhere by now.
+            // A later entry may have retargeted a symlink in this path.
             if Made::of(&fstat(&directory).map_err(|e| failed(e.into()))?) != made {
-                return Err(failed(io::Error::other("another directory has taken its place meanwhile")));
+                return Err(failed(io::Error::other("the directory was replaced while unpacking")));
             }
             let set = fchmod(&directory, mode(&header, self.modes))
                 .and_then(|()| futimens(&directory, &times(&header)));
@@ -231,11 +217,11 @@ impl Target {
         let path = entry.path_bytes().into_owned();
         let path = path.as_slice();
         let kind = match entry.header().entry_type() {
-            // The label of the archive itself, by GNU tar's --label.
+            // The volume label that GNU tar writes for --label.
             kind if kind.as_byte() == b'V' => return Ok(()),
-            // A directory of GNU tar's --listed-incremental; its data is a list of names.
+            // A directory from GNU tar's --listed-incremental. Its data is a list of file names.
             kind if kind.as_byte() == b'D' => EntryType::Directory,
-            // Before POSIX a directory was a file whose name ends in a slash.
+            // Pre-POSIX archives store a directory as a file whose name ends in a slash.
             EntryType::Regular if path.ends_with(b"/") => EntryType::Directory,
             kind => kind,
         };
@@ -243,12 +229,12 @@ impl Target {
         let refused = |why| UnpackError::Refused { entry: shown(), why };
         let failed = |source: io::Error| UnpackError::Write { entry: shown(), source };
         if has_sparse_records(entry).map_err(UnpackError::Read)? {
-            return Err(refused("is sparse in a form that is not understood; pack it without --sparse"));
+            return Err(refused("uses an unsupported sparse format; create the archive without --sparse"));
         }
         let parts = renamed(parts(path).map_err(refused)?, top);
         let Some((name, parents)) = parts.split_last() else {
-            // The target itself: many tars contain `./`.
-            return if kind == EntryType::Directory { Ok(()) } else { Err(refused("has no name")) };
+            // This entry is the target directory. Many archives contain `./`.
+            return if kind == EntryType::Directory { Ok(()) } else { Err(refused("has an empty name")) };
         };
         if matches!(kind, EntryType::Block | EntryType::Char) {
             left_out.add(format!("{}: is a device node", shown()));
@@ -272,19 +258,19 @@ impl Target {
             EntryType::Symlink => {
                 let target = entry.link_name_bytes().unwrap_or_default().into_owned();
                 if target.is_empty() || target.len() > MAX_LINK || target.contains(&0) {
-                    return Err(refused("is a link without a target"));
+                    return Err(refused("is a link with an empty or invalid target"));
                 }
                 place.symlink(&target, entry.header()).map_err(failed)
             }
             EntryType::Link => {
                 let target = entry.link_name_bytes().unwrap_or_default().into_owned();
                 let target =
-                    self::parts(&target).map_err(|_| refused("is a link that leads out of the directory"))?;
+                    self::parts(&target).map_err(|_| refused("is a link that points outside the target directory"))?;
                 let target = renamed(target, top);
                 let Some((target_name, parents)) = target.split_last() else {
-                    return Err(refused("is a link without a target"));
+                    return Err(refused("is a link with an empty or invalid target"));
                 };
-                let absent = || refused("is a link to a file that is not there");
+                let absent = || refused("is a hard link to a file that does not exist");
                 let from = match self.open_beneath(parents) {
                     Err(Errno::NOENT) => return Err(absent()),
                     from => from.map_err(|e| self.explain(e, &shown))?,
@@ -295,11 +281,11 @@ impl Target {
                 })
             }
             EntryType::Fifo => place.fifo(entry.header()).map_err(failed),
-            _ => Err(refused("is of an unknown type")),
+            _ => Err(refused("has an unsupported file type")),
         }
     }
 
-    /// Opens a directory beneath the target, creating missing ones.
+    /// Opens a directory beneath the target, creating any missing components.
     fn directory(&self, parts: &[&OsStr]) -> Result<OwnedFd, Errno> {
         match self.open_beneath(parts) {
             Err(Errno::NOENT) => {}
@@ -320,7 +306,7 @@ impl Target {
     fn open_beneath(&self, parts: &[&OsStr]) -> Result<OwnedFd, Errno> {
         let path: PathBuf = if parts.is_empty() { ".".into() } else { parts.iter().collect() };
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        // EAGAIN: something was renamed meanwhile (openat2(2)); a tree that changes all the time is an error.
+        // openat2(2) returns EAGAIN if a concurrent rename races with the lookup. Retry a limited number of times.
         for _ in 0..100 {
             match openat2(&self.directory, &path, flags, Mode::empty(), self.beneath) {
                 Err(Errno::AGAIN) => {}
@@ -333,17 +319,17 @@ impl Target {
     fn explain(&self, error: Errno, shown: &dyn Fn() -> String) -> UnpackError {
         match error {
             Errno::XDEV => {
-                UnpackError::Refused { entry: shown(), why: "leads out of the directory through a link" }
+                UnpackError::Refused { entry: shown(), why: "escapes the target directory through a symlink" }
             }
             Errno::LOOP => {
-                UnpackError::Refused { entry: shown(), why: "goes through a link that cannot be followed" }
+                UnpackError::Refused { entry: shown(), why: "is below a symlink that cannot be followed" }
             }
             other => UnpackError::Write { entry: shown(), source: other.into() },
         }
     }
 }
 
-/// A directory that was made: its filesystem and inode.
+/// The device and inode numbers of a newly created directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Made(u64, u64);
 
@@ -353,7 +339,7 @@ impl Made {
     }
 }
 
-/// A directory that was made, by its parts, and what it gets in the end.
+/// A new directory whose mode and timestamps are applied after all entries are unpacked.
 struct Later {
     parts: Vec<PathBuf>,
     made: Made,
@@ -361,7 +347,6 @@ struct Later {
     shown: String,
 }
 
-/// What was left out.
 #[derive(Default)]
 struct Skipped {
     named: Vec<String>,
@@ -376,12 +361,12 @@ impl Skipped {
         }
     }
 
-    /// Reads what the packer left out.
+    /// Reads the pax records in which the sender reports skipped files.
     fn read(&mut self, entry: &mut Entry<impl Read>) -> io::Result<()> {
         let mut records = Vec::new();
         entry.take(MAX_RECORDS).read_to_end(&mut records)?;
         for record in PaxExtensions::new(&records) {
-            // The library takes a value with a line break for a broken record.
+            // The tar crate treats a value that contains a newline as a malformed record.
             let Ok(record) = record else { continue };
             if record.key() == Ok(SKIPPED) {
                 self.add(String::from_utf8_lossy(record.value_bytes()).escape_debug().to_string());
@@ -396,7 +381,7 @@ impl Skipped {
     }
 }
 
-/// Whether pax records say that the entry's data is a map of holes first, which the library does not know.
+/// Returns whether the entry uses the pax sparse format, which the tar crate does not support.
 fn has_sparse_records(entry: &mut Entry<impl Read>) -> io::Result<bool> {
     let Some(records) = entry.pax_extensions()? else { return Ok(false) };
     for record in records {
@@ -423,10 +408,10 @@ fn renamed<'a>(mut parts: Vec<&'a OsStr>, top: Top<'a>) -> Vec<&'a OsStr> {
     parts
 }
 
-/// The parts of an entry's path. An absolute one means the target, as for tar(1).
+/// Splits an entry's path into components. As in tar(1), an absolute path is taken as relative to the target.
 fn parts(path: &[u8]) -> Result<Vec<&OsStr>, &'static str> {
     if path.contains(&0) {
-        return Err("contains a NUL");
+        return Err("contains a NUL byte");
     }
     let path = Path::new(OsStr::from_bytes(path));
     let mut parts = Vec::new();
@@ -434,13 +419,13 @@ fn parts(path: &[u8]) -> Result<Vec<&OsStr>, &'static str> {
         match component {
             Component::Normal(part) => parts.push(part),
             Component::CurDir | Component::RootDir | Component::Prefix(_) => {}
-            Component::ParentDir => return Err("leads out of the directory through \"..\""),
+            Component::ParentDir => return Err("escapes the target directory through \"..\""),
         }
     }
     Ok(parts)
 }
 
-/// Where an entry is written: a name in an open directory.
+/// The destination of an entry: a name in an open directory.
 struct Place<'a> {
     parent: &'a OwnedFd,
     name: &'a OsStr,
@@ -509,7 +494,7 @@ impl Place<'_> {
             }
             left -= want as u64;
         }
-        // A hole at the end is no part of the file yet.
+        // Seeking alone does not extend the file, so a trailing hole needs an explicit length.
         file.set_len(size).map_err(failed)?;
         let header = entry.header();
         let set = || -> Result<(), Errno> {
@@ -523,12 +508,13 @@ impl Place<'_> {
         set().map_err(|e| failed(e.into()))
     }
 
-    /// The directory if it was made, and not there before. Made with `late`, it stays open to its owner only.
+    /// Creates a directory and returns its ID, or `None` if it already existed. With `defer`, its mode stays 0700.
     fn directory(&self, header: &Header, late: bool) -> io::Result<Option<Made>> {
         match mkdirat(self.parent, self.name, Mode::from_raw_mode(0o700)) {
             Ok(()) => {}
             Err(Errno::EXIST) => {
-                // A directory, or a link to one: entries below go there if it is beneath the target.
+                // Accept an existing directory or a symlink to one. Entries below it must still resolve inside the
+                // target.
                 return match statat(self.parent, self.name, AtFlags::empty()) {
                     Ok(s) if rustix::fs::FileType::from_raw_mode(s.st_mode).is_dir() => Ok(None),
                     _ => Err(Errno::EXIST.into()),
@@ -557,7 +543,7 @@ impl Place<'_> {
     }
 
     fn link(&self, from: impl AsFd, target: &OsStr) -> io::Result<()> {
-        // Without AT_SYMLINK_FOLLOW: a hard link to a symbolic link stays one.
+        // Omit AT_SYMLINK_FOLLOW, so that a hard link to a symlink refers to the symlink itself.
         self.replace(|name| linkat(from, target, self.parent, name, AtFlags::empty()))
     }
 
@@ -571,7 +557,7 @@ impl Place<'_> {
         result
     }
 
-    /// For an entry just created, which is not a symbolic link.
+    /// Sets the owner, mode and timestamps of a newly created entry, which must not be a symlink.
     fn attributes(&self, name: &OsStr, header: &Header) -> io::Result<()> {
         if self.owner {
             let (uid, gid) = owner(header);
@@ -587,7 +573,7 @@ fn mode(header: &Header, modes: u32) -> Mode {
 }
 
 fn owner(header: &Header) -> (Option<Uid>, Option<Gid>) {
-    // To the kernel u32::MAX is not an id but means "leave unchanged".
+    // chown(2) treats u32::MAX as "leave unchanged", so it is not a valid ID.
     let id = |n: io::Result<u64>| n.ok().and_then(|n| u32::try_from(n).ok()).filter(|n| *n != u32::MAX);
     (id(header.uid()).map(Uid::from_raw), id(header.gid()).map(Gid::from_raw))
 }
@@ -617,7 +603,7 @@ mod tests {
         builder.append(&header, if kind == b'0' { &b"evil"[..] } else { b"" }).unwrap();
     }
 
-    /// Everything under a directory: path, content or target, hard links.
+    /// Lists the path, mode, link count and contents of everything under a directory.
     fn inventory(dir: &Path, out: &mut Vec<String>) {
         use std::os::unix::fs::MetadataExt;
         for e in fs::read_dir(dir).unwrap().flatten() {
@@ -651,7 +637,7 @@ mod tests {
             inventory(&out, &mut before);
             let mut builder = tar::Builder::new(Vec::new());
             for (parts, kind, link) in &entries {
-                // Types that describe the next entry are read by the library.
+                // The tar crate consumes the entry types that describe the next entry.
                 if !matches!(kind, b'L' | b'K' | b'x' | b'g' | b'S') {
                     entry(&mut builder, &parts.join("/"), *kind, &link.replace("ABS", out.to_str().unwrap()));
                 }

@@ -1,4 +1,4 @@
-//! The cluster, its members and groups; tokens.
+//! Client methods for clusters, members, groups, tokens and trusted certificates.
 
 use super::{Client, OPERATION_TIMEOUT, TRANSFER_TIMEOUT, shape};
 use crate::{
@@ -11,40 +11,41 @@ use crate::{
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// How often a member is written anew because somebody else has changed it.
+/// Maximum number of attempts to update a member that is being modified concurrently.
 const CHANGE_TRIES: u32 = 10;
 
 impl Client {
-    /// Whether the server is clustered, and the settings a joining member must give.
+    /// Returns whether the server is clustered, and which settings a joining member must provide.
     pub async fn cluster(&self) -> Result<Cluster, Error> {
         self.fetch(&requests::cluster::get()).await
     }
-    /// All members.
+    /// Lists all cluster members.
     pub async fn members(&self) -> Result<Vec<Member>, Error> {
         self.list(&requests::cluster::members()).await
     }
-    /// Milliseconds since each member's last heartbeat. Only the unix socket tells them.
+    /// Returns the age of each member's last heartbeat, in milliseconds. Works only over the Unix socket.
     pub async fn heartbeat_ages(&self) -> Result<BTreeMap<String, u64>, Error> {
         let answer: Value =
             self.fetch(&requests::server::sql("global", requests::server::HEARTBEATS)).await?;
         let rows = answer.pointer("/Results/0/rows").and_then(|rows| rows.as_array()).into_iter().flatten();
         Ok(rows.filter_map(|r| Some((r.get(0)?.as_str()?.to_owned(), r.get(1)?.as_u64()?))).collect())
     }
-    /// One member.
+    /// Returns a cluster member and its ETag.
     pub async fn member(&self, name: &str) -> Result<Tagged<Member>, Error> {
         self.fetch_tagged(&requests::cluster::member(name)).await
     }
-    /// Replaces a member's settings, roles and groups, if it has not changed since `etag` was read.
+    /// Replaces a member's configuration, roles and groups.
     ///
     /// # Errors
-    /// As [`Self::send`]; [`Error::Changed`].
+    /// Returns [`Error::Changed`] if the member was modified after `etag` was read.
     pub async fn update_member(&self, name: &str, member: &MemberPut, etag: ETag) -> Result<(), Error> {
         self.run(&requests::cluster::update_member(name, member, etag), OPERATION_TIMEOUT).await.map(drop)
     }
-    /// Changes a member, unless it is so already; begins again if somebody else, or an election, has changed it since it was read.
+    /// Reads, modifies and writes a member. Skips the write if nothing changes, and retries if another client or an
+    /// election modifies the member concurrently.
     ///
     /// # Errors
-    /// As [`Self::send`]; [`Error::Changed`] when that happened during every attempt.
+    /// Returns [`Error::Changed`] if every attempt conflicts.
     pub async fn change_member(
         &self,
         name: &str,
@@ -63,7 +64,7 @@ impl Client {
             }
         }
     }
-    /// Load, memory and pools of a member.
+    /// Returns a member's load, memory usage and storage pool usage.
     pub async fn member_state(&self, name: &str) -> Result<MemberState, Error> {
         self.fetch(&requests::cluster::member_state(name)).await
     }
@@ -71,11 +72,11 @@ impl Client {
     pub async fn bootstrap_cluster(&self, server_name: &str) -> Result<(), Error> {
         self.run(&requests::cluster::bootstrap(server_name), OPERATION_TIMEOUT).await.map(drop)
     }
-    /// Joins a cluster.
+    /// Joins this server to a cluster.
     pub async fn join_cluster(&self, join: &Join<'_>) -> Result<(), Error> {
         self.run(&requests::cluster::join(self.dialect(), join), OPERATION_TIMEOUT).await.map(drop)
     }
-    /// A one-time token with which `member` may join.
+    /// Creates a one-time join token for `member`.
     pub async fn join_token(&self, member: &str) -> Result<JoinToken, Error> {
         let request = requests::cluster::join_token(member);
         let operation: OperationStatus = self.fetch(&request).await?;
@@ -87,25 +88,25 @@ impl Client {
             expires_at: m.expires_at.unwrap_or_else(|| GO_ZERO_TIME.to_owned()),
         })
     }
-    /// Evacuates or restores a member, and waits for it.
+    /// Evacuates or restores a member, and waits for the operation to finish.
     pub async fn set_member_state(&self, name: &str, action: MemberAction) -> Result<(), Error> {
         self.run(&requests::cluster::set_member_state(name, action), TRANSFER_TIMEOUT).await.map(drop)
     }
-    /// Removes a member.
+    /// Removes a member from the cluster.
     pub async fn remove_member(&self, name: &str, force: bool) -> Result<(), Error> {
         let request = requests::cluster::remove_member(name, force).within(OPERATION_TIMEOUT);
         self.run(&request, OPERATION_TIMEOUT).await.map(drop)
     }
-    /// Groups of members.
+    /// Lists the cluster groups.
     pub async fn cluster_groups(&self) -> Result<Vec<ClusterGroup>, Error> {
         self.list(&requests::cluster::groups()).await
     }
-    /// One group.
+    /// Returns a cluster group and its ETag.
     pub async fn cluster_group(&self, name: &str) -> Result<Tagged<ClusterGroup>, Error> {
         self.fetch_tagged(&requests::cluster::group(name)).await
     }
 
-    /// A one-time token with which a client may add its certificate under `name`.
+    /// Creates a one-time token that lets a client add its certificate under `name`.
     pub async fn trust_token(&self, name: &str) -> Result<TrustToken, Error> {
         let request = requests::certificates::trust_token(name);
         let operation: OperationStatus = self.fetch(&request).await?;
@@ -117,14 +118,14 @@ impl Client {
             expires_at: m.expires_at,
         })
     }
-    /// Adds the certificate this client connects with (HTTPS), authorised by a token.
+    /// Uses a trust token to add this client's certificate to the trust store. Requires HTTPS.
     pub async fn add_own_certificate(&self, name: &str, token: &str) -> Result<(), Error> {
         self.send(&requests::certificates::add_own(name, token)).await?;
-        // An untrusted client gets a shorter answer, which may be cached.
+        // The cached server information may be the reduced version that untrusted clients receive.
         self.forget_server_info().await;
         Ok(())
     }
-    /// Has the server trust a client's certificate (DER) under `name`, unless it does already.
+    /// Adds a DER client certificate to the trust store under `name`, unless it is already trusted.
     pub async fn trust_certificate(&self, name: &str, der: &[u8]) -> Result<(), Error> {
         let fingerprint = tls::fingerprint(der);
         if self.certificates().await?.iter().any(|c| c.fingerprint == fingerprint) {
@@ -133,17 +134,17 @@ impl Client {
         self.send(&requests::certificates::add(name, der)).await?;
         Ok(())
     }
-    /// A trusted certificate, by its SHA-256.
+    /// Returns a trusted certificate by its SHA-256 fingerprint.
     pub async fn certificate(&self, fingerprint: &str) -> Result<Certificate, Error> {
         self.fetch(&requests::certificates::get(fingerprint)).await
     }
-    /// Trusted certificates.
+    /// Lists the trusted certificates.
     pub async fn certificates(&self) -> Result<Vec<Certificate>, Error> {
         self.list(&requests::certificates::list()).await
     }
 }
 
-/// Go's zero time; the engines' own tools pass it on in tokens.
+/// Go's zero time, which the engines' own clients put in tokens that have no expiry.
 const GO_ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 #[derive(serde::Deserialize)]

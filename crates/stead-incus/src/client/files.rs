@@ -1,4 +1,4 @@
-//! Files in instances, and their log files on the server.
+//! Client methods for files inside instances and for instance logs.
 
 use super::{Client, contents, open, shape};
 use crate::{
@@ -11,35 +11,35 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// A file, link or directory in an instance.
+/// A file, symlink or directory read from an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileStat {
-    /// User id of the owner.
+    /// The owner's user ID.
     pub uid: u32,
-    /// Group id.
+    /// The owner's group ID.
     pub gid: u32,
     /// Permission bits.
     pub mode: u32,
-    /// Its kind and contents.
+    /// The file type and contents.
     pub kind: FileKind,
 }
 
-/// Part of [`FileStat`].
+/// The type and contents of a [`FileStat`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FileKind {
-    /// A file's contents.
+    /// A regular file and its contents.
     File(Bytes),
-    /// The target of a symbolic link.
+    /// A symlink and its target.
     Symlink(String),
-    /// Names in a directory.
+    /// A directory and the names of its entries.
     Directory(Vec<String>),
 }
 
 impl Client {
-    /// Reads the file, link or directory at a path in an instance, at most `limit_bytes`.
+    /// Reads a file, symlink or directory from an instance.
     ///
     /// # Errors
-    /// As [`Self::send`]; [`Error::TooLong`].
+    /// Returns [`Error::TooLong`] if the contents exceed `limit_bytes`.
     pub async fn read_file(
         &self,
         project: &str,
@@ -65,7 +65,7 @@ impl Client {
             kind,
         })
     }
-    /// Writes a file, directory or link in an instance. An existing one keeps its owner and permissions.
+    /// Writes a file, directory or symlink in an instance. An existing file keeps its owner and permissions.
     pub async fn write_file(
         &self,
         project: &str,
@@ -82,13 +82,13 @@ impl Client {
     pub async fn delete_file(&self, project: &str, instance: &str, path: &str) -> Result<(), Error> {
         self.send(&files::delete(project, instance, path)).await.map(drop)
     }
-    /// Names of an instance's log files.
+    /// Lists the names of an instance's log files.
     pub async fn instance_logs(&self, project: &str, instance: &str) -> Result<Vec<String>, Error> {
         let paths: Vec<String> = self.list(&instances::logs(project, instance)).await?;
         let name = |path: &String| path.rsplit('/').next().unwrap_or_default().to_owned();
         Ok(paths.iter().map(name).collect())
     }
-    /// One of an instance's log files, at most `limit_bytes`.
+    /// Reads one of an instance's log files. Fails if it exceeds `limit_bytes`.
     pub async fn instance_log(
         &self,
         project: &str,
@@ -98,7 +98,7 @@ impl Client {
     ) -> Result<Bytes, Error> {
         Ok(self.raw(&instances::log(project, instance, file).at_most(limit_bytes)).await?.body)
     }
-    /// Log of an instance's console, at most `limit_bytes`.
+    /// Reads an instance's console log. Fails if it exceeds `limit_bytes`.
     pub async fn console_log(&self, project: &str, instance: &str, limit_bytes: u64) -> Result<Bytes, Error> {
         Ok(self.raw(&instances::console_log(project, instance).at_most(limit_bytes)).await?.body)
     }

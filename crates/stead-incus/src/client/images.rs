@@ -1,4 +1,4 @@
-//! Images and their aliases.
+//! Client methods for images and image aliases.
 
 use super::{Client, shape};
 use crate::{
@@ -11,12 +11,12 @@ use sha2::{Digest, Sha256};
 use std::path::Path;
 use tokio::io::AsyncReadExt;
 
-/// A project on a server: the source of a copy between servers.
+/// The source server and project of a copy between servers.
 #[derive(Debug, Clone, Copy)]
 pub struct OnServer<'a> {
-    /// The server.
+    /// A client for the source server.
     pub client: &'a Client,
-    /// The project on that server.
+    /// The project on the source server.
     pub project: &'a str,
 }
 
@@ -26,19 +26,20 @@ struct Made {
 }
 
 impl Client {
-    /// Images of a project.
+    /// Lists the images in a project.
     pub async fn images(&self, project: &str) -> Result<Vec<Image>, Error> {
         self.list(&images::list(Scope::Project(project), None)).await
     }
-    /// One image, by its fingerprint or a prefix of it.
+    /// Returns an image by its fingerprint or a fingerprint prefix.
     pub async fn image(&self, project: &str, fingerprint: &str) -> Result<Tagged<Image>, Error> {
         self.fetch_tagged(&images::get(project, fingerprint)).await
     }
-    /// Uploads a unified image (`rootfs` absent) or a split one; returns its fingerprint, which is computed from the
-    /// files first. An image the server already has is not sent.
+    /// Uploads an image and returns its fingerprint. Pass `rootfs` for a split image, or `None` for a unified image.
+    ///
+    /// The upload is skipped if the server already has an image with this fingerprint.
     ///
     /// # Errors
-    /// [`Error::File`] when a file cannot be read.
+    /// Returns [`Error::File`] if a file cannot be read.
     pub async fn upload_image(
         &self,
         project: &str,
@@ -58,7 +59,7 @@ impl Client {
         };
         self.made(&request).await
     }
-    /// Publishes a stopped instance or a snapshot (`name/snapshot`) as an image; returns the image's fingerprint.
+    /// Publishes a stopped instance or a snapshot (`name/snapshot`) as an image, and returns the fingerprint.
     pub async fn publish_image(
         &self,
         project: &str,
@@ -68,11 +69,11 @@ impl Client {
     ) -> Result<String, Error> {
         self.made(&images::publish(project, instance, properties, aliases)).await
     }
-    /// Makes the server fetch an image from another server of the same engine, which it must be able to reach. `names`
-    /// are the aliases the image gets here.
+    /// Makes this server pull an image from another server, and gives it the aliases in `names`. Both servers must run
+    /// the same engine, and this server must be able to reach the source.
     ///
     /// # Errors
-    /// [`Error::Refused`] when `from` does not listen on the network.
+    /// Returns [`Error::Refused`] if the source server does not listen on the network.
     pub async fn copy_image(
         &self,
         project: &str,
@@ -87,7 +88,7 @@ impl Client {
         let environment = &from.client.server_info().await?.environment;
         let mut first = None;
         for address in &environment.addresses {
-            // A secret works once.
+            // Each secret can be used only once, so request one per address.
             let share = images::share(from.project, fingerprint);
             let (sharing, operation) = from.client.begin_operation(&share).await?;
             let server = ImageServer {
@@ -101,7 +102,7 @@ impl Client {
                 Ok(_) => return Ok(()),
                 Err(e) => {
                     let _ = from.client.cancel(&sharing).await;
-                    // This server may not reach that address: try the next one.
+                    // This server may be unable to reach that address. Try the next one.
                     match e {
                         Error::Operation { .. } | Error::Api { .. } => first = Some(first.unwrap_or(e)),
                         other => return Err(other),
@@ -111,11 +112,10 @@ impl Client {
         }
         Err(first.unwrap_or_else(|| super::silent(from.client)))
     }
-    /// Copies an image from another server by way of this host, for servers that do not reach each other. It passes through a file
-    /// in `folder`, which is removed.
+    /// Copies an image between two servers that cannot reach each other, using a temporary file in `dir` on this host.
     ///
     /// # Errors
-    /// [`Error::Write`] and [`Error::File`] for that file.
+    /// Returns [`Error::Write`] or [`Error::File`] if the temporary file cannot be written or read.
     pub async fn relay_image(
         &self,
         project: &str,
@@ -137,7 +137,7 @@ impl Client {
         let _ = tokio::fs::remove_file(&file).await;
         relayed
     }
-    /// Has the server fetch an image from a public image server (simplestreams); returns its fingerprint.
+    /// Makes the server download an image from a public simplestreams server, and returns the fingerprint.
     pub async fn fetch_public_image(
         &self,
         project: &str,
@@ -147,7 +147,7 @@ impl Client {
     ) -> Result<String, Error> {
         self.made(&images::fetch_public(project, server, alias, kind)).await
     }
-    /// Ends the updates of an image from its source: a newer version would take over its aliases, and replace it.
+    /// Disables auto-update for an image, so that a newer version cannot replace it and take over its aliases.
     pub async fn pin_image(&self, project: &str, fingerprint: &str) -> Result<(), Error> {
         let Tagged { value, etag } = self.image(project, fingerprint).await?;
         if !value.auto_update {
@@ -156,33 +156,34 @@ impl Client {
         let pinned = ImagePut { auto_update: false, ..value.writable() };
         self.send(&images::update(project, fingerprint, &pinned, etag)).await.map(drop)
     }
-    /// Writes an image's file to `to`: a unified image as its file, a split image as a multipart form with both parts.
+    /// Downloads an image to `to`. A unified image is written as is, and a split image as a multipart form with both
+    /// parts.
     pub async fn export_image(&self, project: &str, fingerprint: &str, to: &Path) -> Result<(), Error> {
         let request = images::export(project, fingerprint).at_most(u64::MAX);
         self.check(&request).await?;
         let answer = self.transport().download(&request, to).await?;
         if answer.status.is_success() { Ok(()) } else { Err(super::refused(&request, &answer)) }
     }
-    /// Asks an image's source for a newer version; returns whether there was one.
+    /// Updates an image from its source. Returns whether a newer version was available.
     pub async fn refresh_image(&self, project: &str, fingerprint: &str) -> Result<bool, Error> {
         let request = images::refresh(project, fingerprint);
         let done = self.run(&request, request.timeout()).await?;
         Ok(done.is_some_and(|d| d.metadata.get("refreshed") == Some(&true.into())))
     }
-    /// Deletes an image, and waits for it.
+    /// Deletes an image and waits for the operation to finish.
     pub async fn delete_image(&self, project: &str, fingerprint: &str) -> Result<(), Error> {
         self.run(&images::delete(project, fingerprint), super::OPERATION_TIMEOUT).await.map(drop)
     }
 
-    /// Aliases of images.
+    /// Lists the image aliases in a project.
     pub async fn image_aliases(&self, project: &str) -> Result<Vec<ImageAlias>, Error> {
         self.list(&images::aliases(project)).await
     }
-    /// One alias.
+    /// Returns an image alias and its ETag.
     pub async fn image_alias(&self, project: &str, name: &str) -> Result<Tagged<ImageAlias>, Error> {
         self.fetch_tagged(&images::alias(project, name)).await
     }
-    /// Points the alias `name` at the image; creates the alias if it does not exist.
+    /// Points the alias `name` at an image, creating the alias if necessary.
     pub async fn set_image_alias(&self, project: &str, name: &str, fingerprint: &str) -> Result<(), Error> {
         match self.image_alias(project, name).await {
             Ok(Tagged { value, .. }) if value.target == fingerprint => Ok(()),
@@ -203,10 +204,8 @@ impl Client {
     }
 }
 
-/// Fingerprint as the servers compute it: SHA-256 of the image's file, or of both files of a split image, metadata first.
-///
-/// # Errors
-/// A file cannot be read.
+/// Computes an image fingerprint the way the servers do: the SHA-256 of the image file, or of both files of a split
+/// image with the metadata first.
 pub async fn fingerprint(files: impl Iterator<Item = &Path>) -> Result<String, Error> {
     let mut digest = Sha256::new();
     for path in files {

@@ -1,5 +1,7 @@
-//! Instances: listing, creating, changing, moving, snapshots. Each method waits for the operation it begins; to watch an
-//! operation instead, send the request of [`crate::requests::instances`] with [`Client::begin`].
+//! Client methods for instances and snapshots.
+//!
+//! Each method waits for the operation that it starts. To track an operation yourself, pass a request from
+//! [`crate::requests::instances`] to [`Client::begin`].
 
 use super::{Client, OPERATION_TIMEOUT, TRANSFER_TIMEOUT};
 use crate::{
@@ -9,25 +11,24 @@ use crate::{
 };
 use std::time::Duration;
 
-/// Attempts to patch an instance. Another change between reading and patching it happens now and then, but not five times
-/// in a row.
+/// Maximum number of attempts to update an instance. Concurrent modifications are rare, so five is enough.
 const CHANGE_TRIES: u32 = 5;
 
-/// Result of a move.
+/// The outcome of a request to move an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moved {
     /// The instance was moved.
     Done,
-    /// The instance was on the target already; no request was sent.
+    /// The instance was already on the target member, so no move was requested.
     AlreadyThere,
 }
 
 impl Client {
-    /// Instances of all projects with their states.
+    /// Lists the instances in all projects, including their state.
     pub async fn instances(&self) -> Result<Vec<Instance>, Error> {
         self.list(&instances::list_all()).await
     }
-    /// Instances of a scope, with the given detail and filter.
+    /// Lists the instances in `scope` that match `filter`, at the given level of detail.
     pub async fn list_instances(
         &self,
         scope: Scope<'_>,
@@ -36,15 +37,15 @@ impl Client {
     ) -> Result<Vec<Instance>, Error> {
         self.list(&instances::list(scope, detail, filter)).await
     }
-    /// One instance.
+    /// Returns an instance and its ETag.
     pub async fn instance(&self, project: &str, name: &str) -> Result<Tagged<Instance>, Error> {
         self.fetch_tagged(&instances::get(project, name)).await
     }
-    /// One instance with its state and snapshots.
+    /// Returns an instance together with its state and snapshots.
     pub async fn instance_full(&self, project: &str, name: &str) -> Result<Instance, Error> {
         self.fetch(&instances::get_full(project, name)).await
     }
-    /// Current state of an instance.
+    /// Returns the runtime state of an instance.
     pub async fn instance_state(&self, project: &str, name: &str) -> Result<InstanceState, Error> {
         self.fetch(&instances::state(project, name)).await
     }
@@ -57,10 +58,10 @@ impl Client {
     ) -> Result<(), Error> {
         self.run(&instances::create(project, target, instance), TRANSFER_TIMEOUT).await.map(drop)
     }
-    /// Replaces an instance's settings.
+    /// Replaces an instance's configuration.
     ///
     /// # Errors
-    /// [`Error::Changed`] when somebody else changed it since `etag` was read.
+    /// Returns [`Error::Changed`] if the instance was modified after `etag` was read.
     pub async fn update_instance(
         &self,
         project: &str,
@@ -70,10 +71,11 @@ impl Client {
     ) -> Result<(), Error> {
         self.run(&instances::update(project, name, instance, etag), OPERATION_TIMEOUT).await.map(drop)
     }
-    /// Changes an instance, unless it is so already; begins again if somebody else has changed it since it was read.
+    /// Reads, modifies and writes an instance. Skips the write if nothing changes, and retries if another client
+    /// modifies the instance concurrently.
     ///
     /// # Errors
-    /// [`Error::Changed`] when that happened during every attempt.
+    /// Returns [`Error::Changed`] if every attempt conflicts.
     pub async fn change_instance(
         &self,
         project: &str,
@@ -93,10 +95,10 @@ impl Client {
             }
         }
     }
-    /// Changes only the given settings and devices of an instance.
+    /// Updates only the given configuration keys and devices of an instance.
     ///
     /// # Errors
-    /// [`Error::Changed`] when somebody else changed it during every attempt.
+    /// Returns [`Error::Changed`] if every attempt conflicts with a concurrent modification.
     pub async fn patch_instance(
         &self,
         project: &str,
@@ -114,7 +116,7 @@ impl Client {
             }
         }
     }
-    /// Starts or stops an instance; `timeout` limits its shutdown.
+    /// Changes an instance's power state. `timeout` limits how long a clean shutdown may take.
     pub async fn set_instance_state(
         &self,
         project: &str,
@@ -146,8 +148,8 @@ impl Client {
     ) -> Result<(), Error> {
         self.run(&instances::rebuild(project, name, source), TRANSFER_TIMEOUT).await.map(drop)
     }
-    /// Moves an instance. A move to the member it is on succeeds without a request: old servers crash on it and newer
-    /// ones refuse it.
+    /// Moves an instance. If it is already on the target member, returns without requesting a move, because old servers
+    /// crash on that request and newer ones reject it.
     pub async fn move_instance(&self, project: &str, name: &str, to: &Move) -> Result<Moved, Error> {
         let elsewhere =
             Move { target: to.target.clone(), live: to.live, refresh: to.refresh, ..Move::default() };
@@ -161,11 +163,11 @@ impl Client {
         Ok(Moved::Done)
     }
 
-    /// Snapshots of an instance.
+    /// Lists an instance's snapshots.
     pub async fn snapshots(&self, project: &str, name: &str) -> Result<Vec<Snapshot>, Error> {
         self.list(&instances::snapshots(project, name)).await
     }
-    /// One snapshot.
+    /// Returns a snapshot and its ETag.
     pub async fn snapshot(
         &self,
         project: &str,
@@ -174,7 +176,7 @@ impl Client {
     ) -> Result<Tagged<Snapshot>, Error> {
         self.fetch_tagged(&instances::snapshot(project, name, snapshot)).await
     }
-    /// Creates a snapshot; `stateful` includes the state of the processes.
+    /// Creates a snapshot. With `stateful`, the snapshot includes the state of running processes.
     pub async fn create_snapshot(
         &self,
         project: &str,
@@ -185,10 +187,10 @@ impl Client {
         let request = instances::create_snapshot(project, name, snapshot, stateful, None);
         self.run(&request, OPERATION_TIMEOUT).await.map(drop)
     }
-    /// Restores an instance to a snapshot.
+    /// Restores an instance from a snapshot.
     ///
     /// # Errors
-    /// [`Error::Changed`] when somebody else changes it at the same time.
+    /// Returns [`Error::Changed`] if another client modifies the instance concurrently.
     pub async fn restore_snapshot(
         &self,
         project: &str,

@@ -1,4 +1,4 @@
-//! Copies of instances between servers that do not know each other.
+//! Copies instances between servers that do not have to trust each other.
 
 use super::{Client, OnServer, Operation, TRANSFER_TIMEOUT};
 use crate::{
@@ -13,11 +13,12 @@ use crate::{
 use futures_util::{SinkExt, StreamExt};
 use std::collections::BTreeMap;
 
-/// Volatile settings that a copy on another server needs: the image it was created from, and the id mapping of its files.
+/// Volatile keys that a copy must keep: the base image, and the ID map of the instance's files.
 const KEPT: &[&str] = &["volatile.base_image", "volatile.last_state.idmap"];
 
 impl NewInstance {
-    /// A new instance with the settings, devices and profiles of another one, for a copy on another server.
+    /// Describes a new instance with the same configuration, devices and profiles as `instance`, for a copy on another
+    /// server.
     pub fn like(instance: &Instance) -> Self {
         let own = |key: &str| !key.starts_with("volatile.") || KEPT.contains(&key);
         Self {
@@ -38,15 +39,16 @@ impl NewInstance {
 }
 
 impl Client {
-    /// Copies an instance from another server (or from another project or member of this one) to this server, as `new`
-    /// ([`NewInstance::like`]; its source is ignored), on `target`. A failed copy changes neither side, except that a
-    /// partial copy may be left here.
+    /// Copies an instance to this server from another server, project or member.
+    ///
+    /// `new` describes the copy (see [`NewInstance::like`]); its `source` field is ignored. `target` selects the
+    /// cluster member. A failed copy leaves the source unchanged, but may leave a partial copy on this server.
     ///
     /// # Errors
-    /// [`Error::Refused`] when the server that must accept the connection does not listen on the network.
+    /// Returns [`Error::Refused`] if the server that must accept the connection does not listen on the network.
     #[expect(
         clippy::too_many_arguments,
-        reason = "source, target, instance and options; every call needs each"
+        reason = "every caller needs the source, target, instance and options"
     )]
     pub async fn copy_instance(
         &self,
@@ -78,7 +80,7 @@ impl Client {
                     };
                     match self.wait(&receiving, TRANSFER_TIMEOUT).await {
                         Ok(_) => return Ok(()),
-                        // The target may not reach that address: try the next one.
+                        // The target may be unable to reach that address. Try the next one.
                         Err(e @ Error::Operation { .. }) => first = Some(first.unwrap_or(e)),
                         Err(e) => {
                             let _ = from.client.cancel(&sending).await;
@@ -94,7 +96,7 @@ impl Client {
                 let mut first = None;
                 for peer in peers(self, &receiving, &status).await? {
                     let send = migration::send(from.project, instance, options, Some(&peer));
-                    // For a push, the source reports an unreachable address at once.
+                    // In push mode, the source reports an unreachable address immediately.
                     match from.client.begin_operation(&send).await {
                         Ok((sending, _)) => {
                             let (sent, received) = tokio::join!(
@@ -102,7 +104,8 @@ impl Client {
                                 self.wait(&receiving, TRANSFER_TIMEOUT)
                             );
                             received?;
-                            // The copy is complete; the source may have forgotten its operation by now.
+                            // The copy is complete, so it does not matter if the source's operation has already
+                            // expired.
                             return match sent {
                                 Err(Error::OutcomeUnknown { .. }) | Ok(_) => Ok(()),
                                 Err(e) => Err(e),
@@ -139,7 +142,7 @@ impl Client {
                 };
                 let done = relayed.await;
                 if done.is_err() {
-                    // Either side may still wait for a stream that will not come.
+                    // Either side may still be waiting for a stream that will never connect.
                     let (_, _) = tokio::join!(from.client.cancel(&sending), self.cancel(&receiving));
                 }
                 done
@@ -147,7 +150,7 @@ impl Client {
         }
     }
 
-    /// Relays all messages between the websockets of two operations until both sides have closed them.
+    /// Relays messages between the WebSockets of two operations until all of them are closed.
     async fn relay(
         &self,
         receiving: &Operation,
@@ -158,14 +161,14 @@ impl Client {
     ) -> Result<(), Error> {
         let (ours, theirs) = (receiver.secrets(), sender.secrets());
         let mut pairs = Vec::new();
-        // Control first: the server begins when it is connected.
+        // Connect the control socket first, because the server starts the transfer when it is connected.
         let names =
             std::iter::once("control").chain(ours.keys().map(String::as_str).filter(|n| *n != "control"));
         for name in names {
             let (Some(ours), Some(theirs)) = (ours.get(name), theirs.get(name)) else {
                 return Err(Error::Refused {
                     subject: receiving.request.clone(),
-                    why: "expects a stream that the other server does not send",
+                    why: "expects a migration stream that the source server does not provide",
                 });
             };
             let source = from.operation_websocket(sending, theirs).await?;
@@ -177,7 +180,7 @@ impl Client {
     }
 }
 
-/// Relays messages both ways until one side ends, then closes the other.
+/// Forwards messages in both directions until one side closes, then closes the other side.
 async fn carry(source: WebSocket, target: WebSocket) {
     let (mut to_source, mut from_source) = source.split();
     let (mut to_target, mut from_target) = target.split();
@@ -200,7 +203,7 @@ async fn carry(source: WebSocket, target: WebSocket) {
     let _ = to_source.close().await;
 }
 
-/// The operation as the other server must address it, once for each address of `client`'s server.
+/// Returns the connection details of an operation, once for each address of `client`'s server.
 async fn peers(client: &Client, operation: &Operation, status: &OperationStatus) -> Result<Vec<Peer>, Error> {
     let server = client.server_info().await?;
     let environment = &server.environment;
@@ -224,7 +227,7 @@ mod tests {
     };
     use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
-    /// A server that answers each request with what `answer` makes of its first line, and notes the line.
+    /// Starts a fake server that records each request line and responds with the result of `respond`.
     fn server(
         directory: &Path,
         name: &str,
@@ -265,7 +268,7 @@ mod tests {
         (path, lines)
     }
 
-    /// Begins every operation that is asked for, and accepts no websocket.
+    /// Starts every requested operation, but rejects all WebSocket connections.
     fn deaf(line: &str) -> String {
         let sync = |metadata: &str| format!(r#"{{"type":"sync","metadata":{metadata}}}"#);
         match line {

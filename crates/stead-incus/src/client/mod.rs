@@ -1,7 +1,7 @@
-//! Sends requests and parses their answers.
+//! The async client, which sends requests and parses the responses.
 //!
-//! Every method fails as [`Client::send`] does, and methods that wait for an operation also as [`Client::wait`]. Methods
-//! document only their additional errors.
+//! Every method can return the errors of [`Client::send`]. Methods that wait for an operation can also return the
+//! errors of [`Client::wait`]. Each method documents only its additional errors.
 
 mod cluster;
 mod files;
@@ -32,12 +32,12 @@ use serde_json::Value;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::Mutex;
 
-/// Time limit of ordinary operations: forming a cluster, creating a pool, starting an instance.
+/// Timeout for ordinary operations, such as forming a cluster, creating a pool or starting an instance.
 pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time limit of what moves data: copies, moves, evacuation.
+/// Timeout for operations that transfer data, such as copies, moves and evacuations.
 pub use crate::request::TRANSFER_TIMEOUT;
 
-/// A client of one server, or of a cluster through one of its members. Clones share connections.
+/// A client for one server, or for a cluster through one of its members. Clones share connections.
 #[derive(Debug, Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -47,40 +47,37 @@ pub struct Client {
 struct Inner {
     transport: Transport,
     dialect: Dialect,
-    /// The cached answer to `GET /1.0`, with the count of lost connections when it was fetched.
+    /// The cached response to `GET /1.0`, and the number of lost connections at the time it was fetched.
     server: Mutex<Option<(u64, Arc<Server>)>>,
 }
 
 impl Client {
-    /// Makes a client; it connects with the first request.
+    /// Creates a client. The client connects on the first request.
     ///
     /// # Errors
-    /// The identity for HTTPS is unusable.
+    /// Fails if the TLS identity is invalid.
     pub fn new(dialect: Dialect, endpoint: Endpoint) -> Result<Self, Error> {
         let transport = Transport::new(endpoint)?;
         Ok(Self { inner: Arc::new(Inner { transport, dialect, server: Mutex::new(None) }) })
     }
-    /// Connects and detects which engine answers.
-    ///
-    /// # Errors
-    /// As [`Self::send`], and as [`Self::new`].
+    /// Connects to a server and detects whether it runs Incus or LXD.
     pub async fn discover(endpoint: Endpoint) -> Result<Self, Error> {
         let asking = Self::new(Dialect::Incus, endpoint.clone())?;
         let server = asking.server_info().await?;
         let dialect = match server.environment.server.as_str() {
             "lxd" => Dialect::Lxd,
             "incus" => Dialect::Incus,
-            // Untrusted clients do not get the server's name. Incus renamed this extension when it forked.
+            // The server does not reveal its name to untrusted clients. Incus renamed this extension when it forked.
             _ if server.has("dev_incus_events") => Dialect::Incus,
             _ => Dialect::Lxd,
         };
         if dialect == Dialect::Incus { Ok(asking) } else { Self::new(dialect, endpoint) }
     }
-    /// The engine it talks to.
+    /// Returns the engine that this client talks to.
     pub fn dialect(&self) -> Dialect {
         self.inner.dialect
     }
-    /// The endpoint it sends to.
+    /// Returns the server's endpoint.
     pub fn endpoint(&self) -> &Endpoint {
         self.inner.transport.endpoint()
     }
@@ -88,19 +85,20 @@ impl Client {
         &self.inner.transport
     }
 
-    /// Sends a request and parses the envelope of the answer; returns it with its ETag.
+    /// Sends a request, and returns the response envelope and its ETag.
     ///
     /// # Errors
-    /// Any error of the transport: no connection, a broken one, no answer in time, an answer that is too long.
-    /// [`Error::Extension`] and [`Error::Never`] when the server lacks a feature the request needs. [`Error::Api`] when
-    /// the server refuses, [`Error::Changed`] when it refuses because the object no longer matches the ETag.
+    /// - A transport error if the connection fails, the request times out or the response is too large.
+    /// - [`Error::Extension`] or [`Error::Never`] if the server does not support a required feature.
+    /// - [`Error::Changed`] if the object no longer matches the request's ETag.
+    /// - [`Error::Api`] if the server rejects the request for another reason.
     pub async fn send(&self, request: &Request) -> Result<(Envelope, Option<ETag>), Error> {
         self.check(request).await?;
         let answer = self.inner.transport.send(request).await?;
         let etag = answer.header(http::header::ETAG).map(ETag::new);
         Ok((open(request, &answer)?, etag))
     }
-    /// Fails if the server lacks a feature the request needs.
+    /// Fails if the server does not support a feature that the request requires.
     pub(crate) async fn check(&self, request: &Request) -> Result<(), Error> {
         for feature in request.needed() {
             self.require(*feature).await?;
@@ -108,33 +106,27 @@ impl Client {
         Ok(())
     }
 
-    /// Sends a request and parses the answer as `T`; returns it with its ETag.
+    /// Sends a request, and returns the response as `T` together with its ETag.
     ///
     /// # Errors
-    /// As [`Self::send`]; [`Error::Shape`]; [`Error::NoETag`].
+    /// Returns [`Error::Shape`] if the response is not a `T`, and [`Error::NoETag`] if it has no ETag.
     pub async fn fetch_tagged<T: DeserializeOwned>(&self, request: &Request) -> Result<Tagged<T>, Error> {
         let (envelope, etag) = self.send(request).await?;
         let etag = etag.ok_or_else(|| Error::NoETag { request: request.to_string() })?;
         Ok(Tagged { value: shape(request, contents(envelope))?, etag })
     }
-    /// Sends a request and parses the answer as `T`.
+    /// Sends a request and returns the response as `T`.
     ///
     /// # Errors
-    /// As [`Self::send`]; [`Error::Shape`].
+    /// Returns [`Error::Shape`] if the response is not a `T`.
     pub async fn fetch<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Error> {
         shape(request, contents(self.send(request).await?.0))
     }
-    /// Sends a request and parses the answer as a list; Go writes an empty list as `null`.
-    ///
-    /// # Errors
-    /// As [`Self::fetch`].
+    /// Sends a request and returns the response as a list. `null`, which Go writes for an empty list, is accepted.
     pub async fn list<T: DeserializeOwned>(&self, request: &Request) -> Result<Vec<T>, Error> {
         Ok(self.fetch::<Option<Vec<T>>>(request).await?.unwrap_or_default())
     }
-    /// Sends a request; returns the operation if it began one.
-    ///
-    /// # Errors
-    /// As [`Self::send`].
+    /// Sends a request without waiting for it to complete. Returns the background operation, if the server started one.
     pub async fn begin(&self, request: &Request) -> Result<Option<Operation>, Error> {
         Ok(match self.send(request).await?.0 {
             Envelope::Async { operation, metadata } => {
@@ -143,7 +135,7 @@ impl Client {
             _ => None,
         })
     }
-    /// Sends a request that always begins an operation; returns the operation and its first state.
+    /// Sends a request that must start a background operation. Returns the operation and its initial state.
     pub(crate) async fn begin_operation(
         &self,
         request: &Request,
@@ -158,10 +150,7 @@ impl Client {
         let status = shape(request, metadata.clone())?;
         Ok((Operation { request: request.to_string(), path: operation, begun: metadata }, status))
     }
-    /// Sends a request and waits for the operation if it begins one.
-    ///
-    /// # Errors
-    /// As [`Self::send`] and [`Self::wait`].
+    /// Sends a request, and waits for the background operation if the server starts one.
     pub async fn run(&self, request: &Request, timeout: Duration) -> Result<Option<OperationStatus>, Error> {
         match self.begin(request).await? {
             Some(operation) => self.wait(&operation, timeout).await.map(Some),
@@ -169,15 +158,15 @@ impl Client {
         }
     }
 
-    /// Sends a request whose answer is not an envelope; returns the raw answer.
+    /// Sends a request whose response is not a JSON envelope, and returns the raw response.
     pub(crate) async fn raw(&self, request: &Request) -> Result<Answer, Error> {
         self.check(request).await?;
         let answer = self.inner.transport.send(request).await?;
         if answer.status.is_success() { Ok(answer) } else { Err(refused(request, &answer)) }
     }
 
-    /// The server's version, extensions and environment. Fetched once, and again after a lost connection: the server
-    /// may have been upgraded.
+    /// Returns the server's version, extensions and environment. The result is cached until a connection is lost, which
+    /// may mean that the server was upgraded.
     pub async fn server_info(&self) -> Result<Arc<Server>, Error> {
         let losses = self.inner.transport.losses();
         let mut kept = self.inner.server.lock().await;
@@ -193,22 +182,23 @@ impl Client {
     pub(crate) async fn forget_server_info(&self) {
         *self.inner.server.lock().await = None;
     }
-    /// As [`Self::fetch`], without the check for needed features, which itself fetches the server's extensions.
+    /// Like [`Self::fetch`], but skips the feature check, which itself needs to fetch the server's extensions.
     async fn fetch_unchecked<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Error> {
         let answer = self.inner.transport.send(request).await?;
         shape(request, contents(open(request, &answer)?))
     }
-    /// Whether the server has this feature.
+    /// Returns whether the server supports `feature`.
     pub async fn has(&self, feature: Feature) -> Result<bool, Error> {
         match feature.extension(self.inner.dialect) {
             Some(extension) => Ok(self.server_info().await?.has(extension)),
             None => Ok(false),
         }
     }
-    /// Fails unless the server has this feature.
+    /// Checks that the server supports `feature`.
     ///
     /// # Errors
-    /// [`Error::Extension`], [`Error::Never`].
+    /// Returns [`Error::Extension`] if the server is too old, and [`Error::Never`] if no version of its engine has the
+    /// feature.
     pub async fn require(&self, feature: Feature) -> Result<(), Error> {
         let Some(extension) = feature.extension(self.inner.dialect) else {
             return Err(Error::Never { feature, dialect: self.inner.dialect });
@@ -221,7 +211,7 @@ impl Client {
     }
 }
 
-/// Nobody can connect to the server of `client`.
+/// Returns the error for a server that has no network address.
 fn silent(client: &Client) -> Error {
     Error::Refused { subject: client.endpoint().to_string(), why: "does not listen on the network" }
 }
@@ -244,7 +234,7 @@ fn open(request: &Request, answer: &Answer) -> Result<Envelope, Error> {
     }
 }
 
-/// Turns an unsuccessful answer into an error.
+/// Converts an unsuccessful response into an error.
 pub(crate) fn refused(request: &Request, answer: &Answer) -> Error {
     let (code, message) = match envelope::parse(&answer.body) {
         Ok(Envelope::Error { code, message }) if code != 0 => (code, message),
@@ -286,8 +276,8 @@ mod tests {
         let r = Request::get("/1.0/x");
         assert!(matches!(refused(&r, &answer(412)), Error::Changed { .. }));
         assert!(refused(&r, &answer(404)).is_not_found());
-        // A proxy or a panicking server answers without an envelope.
+        // A proxy or a panicking server responds without an envelope.
         let bare = Answer { body: "<html>".into(), ..answer(502) };
-        assert_eq!(refused(&r, &bare).to_string(), "GET /1.0/x was refused (502): Bad Gateway");
+        assert_eq!(refused(&r, &bare).to_string(), "GET /1.0/x failed (502): Bad Gateway");
     }
 }

@@ -1,4 +1,4 @@
-//! Operations (background work of the server): waiting for them through lost connections.
+//! Waits for background operations on the server, even across lost connections.
 
 use super::{Client, refused, shape};
 use crate::{
@@ -11,24 +11,24 @@ use serde_json::Value;
 use std::{collections::BTreeMap, fmt, time::Duration};
 use tokio::time::Instant;
 
-/// Longest wait in a single request. A connection whose other end has vanished (a member lost power) is noticed within
-/// this time.
+/// Maximum duration of a single wait request. A dead peer, such as a member that lost power, is detected within this
+/// time.
 const SLICE: Duration = Duration::from_secs(20);
-/// Pause before an unreachable server is asked again: it may be starting.
+/// Delay before retrying an unreachable server, which may be starting.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
 
-/// An operation the server has begun.
+/// A handle to a background operation on the server.
 #[derive(Clone, PartialEq)]
 pub struct Operation {
-    /// Request that began it, for errors.
+    /// The request that started the operation, for use in error messages.
     pub request: String,
-    /// `/1.0/operations/<uuid>`.
+    /// The operation's URL path: `/1.0/operations/<uuid>`.
     pub path: String,
-    /// Its state when it began; null if not known.
+    /// The operation's initial state, or null if it is unknown.
     pub begun: Value,
 }
 
-/// Leaves out the state, which may hold secrets.
+/// Omits the state, which may contain secrets.
 impl fmt::Debug for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Operation")
@@ -38,52 +38,49 @@ impl fmt::Debug for Operation {
     }
 }
 
-/// Result of one request for an operation.
+/// The result of polling an operation once.
 enum Look {
     At(Box<OperationStatus>),
-    /// The server does not know the operation.
+    /// The server has no record of the operation.
     Gone,
-    /// The server could not be asked.
     Silence,
 }
 
 impl Operation {
-    /// An operation known from another source: a journal, an event.
+    /// Creates a handle for an operation found elsewhere, such as in a journal or an event.
     pub fn known(request: impl Into<String>, path: impl Into<String>) -> Self {
         Self { request: request.into(), path: path.into(), begun: Value::Null }
     }
 }
 
 impl Client {
-    /// Operations of every member, including those that ended in the last five seconds.
+    /// Lists the operations on all members, including those that finished in the last five seconds.
     pub async fn operations(&self, scope: Scope<'_>) -> Result<Vec<OperationStatus>, Error> {
         let by_status: Option<BTreeMap<String, Option<Vec<OperationStatus>>>> =
             self.fetch(&operations::list(scope)).await?;
         Ok(by_status.into_iter().flatten().flat_map(|(_, list)| list.unwrap_or_default()).collect())
     }
-    /// Current state of an operation.
+    /// Returns the current state of an operation.
     pub async fn operation(&self, operation: &Operation) -> Result<OperationStatus, Error> {
         self.fetch(&operations::get(&operation.path)).await
     }
-    /// Cancels an operation, if it can be cancelled.
+    /// Cancels an operation. Not all operations can be cancelled.
     pub async fn cancel(&self, operation: &Operation) -> Result<(), Error> {
         self.send(&operations::cancel(&operation.path)).await.map(drop)
     }
 
-    /// Waits until an operation has succeeded. A lost connection or a restart of the server does not end the wait.
+    /// Waits until an operation succeeds. The wait continues across lost connections and server restarts.
     ///
     /// # Errors
-    /// [`Error::Operation`] when it failed or was cancelled. [`Error::Timeout`] when it still runs or the server does
-    /// not answer; a connection error is not returned, because it would read as if the operation had never begun.
-    /// [`Error::OutcomeUnknown`] when the server does not know it, or no longer does: look at what it worked on.
+    /// - [`Error::Operation`] if the operation failed or was cancelled.
+    /// - [`Error::Timeout`] if it is still running or the server stays unreachable. Connection errors are not returned,
+    ///   because they would suggest that the operation never started.
+    /// - [`Error::OutcomeUnknown`] if the server has no record of it. Inspect the affected object to find the outcome.
     pub async fn wait(&self, operation: &Operation, timeout: Duration) -> Result<OperationStatus, Error> {
         self.watch(operation, timeout, SLICE, |_| ()).await
     }
 
-    /// As [`Self::wait`]; calls `report` with the operation's state at least once per `every` while it runs.
-    ///
-    /// # Errors
-    /// As [`Self::wait`].
+    /// Like [`Self::wait`], but also calls `report` with the operation's state, at least once per `every`.
     pub async fn watch(
         &self,
         operation: &Operation,
@@ -125,9 +122,10 @@ impl Client {
         }
     }
 
-    /// Waits at the server for at most `slice`. Servers differ in the answer: LXD and later Incus send the operation's
-    /// state. Incus 6.0 up to 6.0.5 send, with status 200, the operation's error or, when the time is up, an error about
-    /// that; in this case the operation's state is fetched.
+    /// Waits on the server for at most `slice`.
+    ///
+    /// LXD and newer Incus versions respond with the operation's state. Incus 6.0.0 to 6.0.5 respond with status 200
+    /// and either the operation's error or a timeout error, so the state is then fetched separately.
     async fn look(&self, operation: &Operation, slice: Duration) -> Result<Look, Error> {
         let wait = operations::wait(&operation.path, slice);
         let answer = match self.transport().send(&wait).await {
@@ -138,7 +136,7 @@ impl Client {
         let ended_with = match (answer.status.as_u16(), envelope::parse(&answer.body)) {
             (200, Ok(Envelope::Sync(status))) => return Ok(Look::At(Box::new(shape(&wait, status)?))),
             (200, Ok(Envelope::Error { message, .. })) => message,
-            // Truncated: the server went away during the wait.
+            // The response is truncated, because the server went away during the wait.
             (200, Err(_)) => return Ok(Look::Silence),
             (404, _) => return Ok(Look::Gone),
             // The server is starting or stopping, or cannot reach the member the operation runs on.
@@ -148,7 +146,7 @@ impl Client {
         let get = operations::get(&operation.path);
         match self.fetch::<OperationStatus>(&get).await {
             Ok(status) => Ok(Look::At(Box::new(status))),
-            // The server forgot it between the two requests; the first answer says how it ended.
+            // The operation expired between the two requests, so use the error from the first response.
             Err(e) if e.is_not_found() => {
                 Err(Error::Operation { request: operation.request.clone(), code: 400, message: ended_with })
             }
@@ -157,7 +155,7 @@ impl Client {
         }
     }
 
-    /// Connects to one of an operation's websockets.
+    /// Connects to one of an operation's WebSockets.
     pub(crate) async fn operation_websocket(
         &self,
         operation: &Operation,
@@ -166,7 +164,7 @@ impl Client {
         let request = operations::websocket(&operation.path, secret);
         self.websocket(&request, &operation.request).await
     }
-    /// Connects to a websocket; errors name `shown` instead of the request, whose query may hold a secret.
+    /// Connects to a WebSocket. Errors mention `label` instead of the request, whose query may contain a secret.
     pub(crate) async fn websocket(
         &self,
         request: &Request,
@@ -177,15 +175,15 @@ impl Client {
             Ok(Ok(socket)) => Ok(socket),
             Ok(Err(answer)) => Err(match refused(request, &answer) {
                 Error::Api { code, message, .. } => {
-                    Error::Api { request: format!("websocket of {shown}"), code, message }
+                    Error::Api { request: format!("WebSocket for {shown}"), code, message }
                 }
                 other => other,
             }),
             Err(Error::WebSocket { source, .. }) => {
-                Err(Error::WebSocket { request: format!("websocket of {shown}"), source })
+                Err(Error::WebSocket { request: format!("WebSocket for {shown}"), source })
             }
             Err(Error::Timeout { after, .. }) => {
-                Err(Error::Timeout { request: format!("websocket of {shown}"), after })
+                Err(Error::Timeout { request: format!("WebSocket for {shown}"), after })
             }
             Err(e) => Err(e),
         }

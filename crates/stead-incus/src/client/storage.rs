@@ -1,4 +1,4 @@
-//! Storage pools and volumes.
+//! Client methods for storage pools and volumes.
 
 use super::{Client, contents, shape};
 use crate::{
@@ -30,8 +30,10 @@ struct Driver {
 }
 
 impl Client {
-    /// The names of the `pools` that are shared storage: every member reaches their volumes. The server's list of drivers
-    /// decides; for a driver that it does not list, [`StoragePool::is_shared`] does. An unknown driver counts as local.
+    /// Returns the names of the `pools` whose volumes every member can access.
+    ///
+    /// This uses the server's driver list, and falls back to [`StoragePool::is_shared`] for drivers that the server
+    /// does not list. Unknown drivers count as local.
     pub async fn shared_pools(&self, pools: &[StoragePool]) -> Result<BTreeSet<String>, Error> {
         let server: ServerDrivers = self.fetch(&server::get()).await?;
         let drivers = server.environment.storage_supported_drivers.unwrap_or_default();
@@ -40,25 +42,26 @@ impl Client {
         };
         Ok(pools.iter().filter(is_shared).map(|pool| pool.name.clone()).collect())
     }
-    /// All storage pools.
+    /// Lists all storage pools.
     pub async fn storage_pools(&self) -> Result<Vec<StoragePool>, Error> {
         self.list(&storage::pools()).await
     }
-    /// One pool; LXD 5.0 sends no ETag with it.
+    /// Returns a storage pool and its ETag. LXD 5.0 sends no ETag for pools.
     pub async fn storage_pool(&self, name: &str) -> Result<(StoragePool, Option<ETag>), Error> {
         let request = storage::pool(name);
         let (envelope, etag) = self.send(&request).await?;
         Ok((shape(&request, contents(envelope))?, etag))
     }
-    /// A pool's space on the member that answers, or on `target`.
+    /// Returns a pool's disk usage on `target`, or on the member that receives the request.
     pub async fn storage_space(&self, name: &str, target: Option<&str>) -> Result<StorageSpace, Error> {
         self.fetch(&storage::pool_space(name, target)).await
     }
-    /// Volumes of a pool.
+    /// Lists the volumes in a pool.
     pub async fn volumes(&self, pool: &str, scope: Scope<'_>) -> Result<Vec<Volume>, Error> {
         self.list(&storage::volumes(pool, scope)).await
     }
-    /// Volumes of a pool in all projects, of which these are the ones there are.
+    /// Lists a pool's volumes in all projects. `projects` must list every project, because older servers are queried
+    /// once per project.
     pub async fn volumes_of_all(&self, pool: &str, projects: &[Project]) -> Result<Vec<Volume>, Error> {
         if self.has(Feature::VolumesAllProjects).await? {
             return self.volumes(pool, Scope::AllProjects).await;
@@ -74,7 +77,7 @@ impl Client {
         }
         Ok(all)
     }
-    /// One volume.
+    /// Returns a volume and its ETag.
     pub async fn volume(
         &self,
         pool: &str,
@@ -85,7 +88,7 @@ impl Client {
     ) -> Result<Tagged<Volume>, Error> {
         self.fetch_tagged(&storage::volume(pool, project, kind, name, target)).await
     }
-    /// Space used by a volume.
+    /// Returns a volume's disk usage.
     pub async fn volume_state(
         &self,
         pool: &str,

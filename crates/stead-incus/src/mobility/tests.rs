@@ -36,7 +36,8 @@ const ROOT: &str = "type=disk path=/ pool=local";
 
 #[test]
 fn every_device_type_has_a_rule() {
-    // Whether Stead moves it by default, whether it does with cluster.evacuate=migrate, and whether the engine is certain not to.
+    // Expected values: (Stead moves it by default, Stead moves it with cluster.evacuate=migrate, the engine never moves
+    // it).
     for (device, expected) in [
         (ROOT, (true, true, false)),
         ("type=none", (true, true, false)),
@@ -90,7 +91,7 @@ fn only_the_listed_devices_are_portable() {
     let volume = "type=disk path=/srv pool=local source=data";
     assert_eq!(rules().tie(&instance(volume, "user.stead.portable-devices=gpu,d")), None);
     let tie = rules().tie(&instance(volume, "user.stead.portable-devices=dd")).unwrap();
-    assert_eq!(tie.to_string(), "disk d is the volume data in the local pool local");
+    assert_eq!(tie.to_string(), "disk d uses volume data in local pool local");
 }
 
 #[test]

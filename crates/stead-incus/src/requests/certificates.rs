@@ -1,33 +1,36 @@
-//! Trusted certificates: the clients that may use the API.
+//! Requests for the trust store, which lists the client certificates that may use the API.
 
 use crate::{Request, request::encode};
 use serde_json::json;
 
-/// Trusted certificates.
+/// Lists the trusted certificates.
 pub fn list() -> Request {
     Request::get("/1.0/certificates?recursion=1")
 }
-/// Requests a token with which a client can add its certificate under `name`.
+/// Creates a token that lets a client add its certificate under `name`.
 pub fn trust_token(name: &str) -> Request {
     Request::post("/1.0/certificates", &json!({ "name": name, "type": "client", "token": true }))
 }
-/// Adds the client certificate of the connection; the server takes it from the TLS session. LXD 5.0 calls the token a password, and an
-/// engine may not say which one it is until it trusts the client.
+/// Uses a token to add the certificate of the current TLS connection to the trust store.
+///
+/// LXD 5.0 expects the token as `password`. Both fields are sent, because an untrusted client cannot always identify
+/// the engine.
 pub fn add_own(name: &str, token: &str) -> Request {
     let body = json!({ "name": name, "type": "client", "trust_token": token, "password": token });
     Request::post("/1.0/certificates", &body)
 }
-/// A trusted certificate. Clients may always see their own.
+/// Gets a trusted certificate. A client can always read its own.
 pub fn get(fingerprint: &str) -> Request {
     Request::get(format!("/1.0/certificates/{}", encode(fingerprint)))
 }
-/// Has the server trust a client's certificate (DER) under `name`. For whoever is trusted already, as on the unix socket.
+/// Adds a DER client certificate under `name`. The caller must already be trusted, for example by using the Unix
+/// socket.
 pub fn add(name: &str, der: &[u8]) -> Request {
     use base64::Engine as _;
     let certificate = base64::engine::general_purpose::STANDARD.encode(der);
     Request::post("/1.0/certificates", &json!({ "name": name, "type": "client", "certificate": certificate }))
 }
-/// Removes a certificate from the trusted ones.
+/// Removes a certificate from the trust store.
 pub fn delete(fingerprint: &str) -> Request {
     Request::delete(format!("/1.0/certificates/{}", encode(fingerprint)))
 }

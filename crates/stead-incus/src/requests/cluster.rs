@@ -1,4 +1,4 @@
-//! The cluster and its members.
+//! Requests for clusters, cluster members and cluster groups.
 
 use crate::{
     Dialect, ETag, Feature, Request,
@@ -7,7 +7,7 @@ use crate::{
 };
 use serde_json::{Map, Value, json};
 
-/// Whether the server is clustered, and the settings a joining member must give.
+/// Gets whether the server is clustered, and which settings a joining member must provide.
 pub fn get() -> Request {
     Request::get("/1.0/cluster")
 }
@@ -16,30 +16,30 @@ pub fn bootstrap(server_name: &str) -> Request {
     Request::put_untagged("/1.0/cluster", &json!({ "server_name": server_name, "enabled": true }))
 }
 
-/// Replaces the certificate that all members show, PEM, with its key.
+/// Replaces the cluster certificate and its key, both in PEM format.
 pub fn set_certificate(certificate_pem: &str, key_pem: &str) -> Request {
     let body = json!({ "cluster_certificate": certificate_pem, "cluster_certificate_key": key_pem });
     Request::put_untagged("/1.0/cluster/certificate", &body)
 }
 
-/// Parameters of a server that joins a cluster.
+/// Parameters for joining a server to a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Join<'a> {
-    /// Name as a member; must be the name in the token.
+    /// The new member's name, which must match the name in the token.
     pub server_name: &'a str,
-    /// `address:port` of the joining server.
+    /// The joining server's `address:port`.
     pub server_address: &'a str,
-    /// `address:port` of a member.
+    /// The `address:port` of an existing member.
     pub cluster_address: &'a str,
-    /// The cluster's certificate, PEM.
+    /// The cluster certificate, in PEM format.
     pub cluster_certificate: &'a str,
-    /// The token, as the engine encoded it.
+    /// The join token, exactly as the engine encoded it.
     pub token: &'a str,
-    /// Settings of pools and networks for this member.
+    /// Member-specific configuration for storage pools and networks.
     pub member_config: &'a [MemberConfigKey],
 }
 
-/// Joins a cluster.
+/// Joins the server to a cluster.
 pub fn join(dialect: Dialect, join: &Join<'_>) -> Request {
     let mut body = Map::new();
     body.insert("server_name".into(), join.server_name.into());
@@ -51,15 +51,15 @@ pub fn join(dialect: Dialect, join: &Join<'_>) -> Request {
     body.insert(dialect.join_token_field().into(), join.token.into());
     Request::put_untagged("/1.0/cluster", &Value::Object(body))
 }
-/// All members with all their fields.
+/// Lists all members with their details.
 pub fn members() -> Request {
     Request::get("/1.0/cluster/members?recursion=1")
 }
-/// One member.
+/// Gets a cluster member.
 pub fn member(name: &str) -> Request {
     Request::get(member_path(name))
 }
-/// Replaces a member's settings, roles and groups; `etag` from [`member`].
+/// Replaces a member's configuration, roles and groups. Get `etag` from [`member`].
 pub fn update_member(name: &str, member: &MemberPut, etag: ETag) -> Request {
     Request::put(member_path(name), member, etag)
 }
@@ -67,19 +67,19 @@ pub fn update_member(name: &str, member: &MemberPut, etag: ETag) -> Request {
 pub fn rename_member(name: &str, new_name: &str) -> Request {
     Request::post(member_path(name), &json!({ "server_name": new_name }))
 }
-/// Load, memory and pools of a member.
+/// Gets a member's load, memory usage and storage pool usage.
 pub fn member_state(name: &str) -> Request {
     Request::get(format!("{}/state", member_path(name))).needs(Feature::MemberState)
 }
-/// Requests a token with which the member `name` can join.
+/// Creates a join token for the member `name`.
 pub fn join_token(name: &str) -> Request {
     Request::post("/1.0/cluster/members", &json!({ "server_name": name }))
 }
-/// Evacuates a member or restores it.
+/// Evacuates or restores a member.
 pub fn set_member_state(name: &str, action: MemberAction) -> Request {
     let body = match action {
-        // Without a mode, the server only stops an instance whose NIC is on a bridge of the member, and the member cannot
-        // be removed. A server that does not know the key (clustering_evacuation_mode) ignores it.
+        // Without a mode, the server stops an instance with a NIC on a local bridge instead of moving it, and the
+        // member cannot be removed. Servers without clustering_evacuation_mode ignore the key.
         MemberAction::Evacuate => json!({ "action": "evacuate", "mode": "migrate" }),
         MemberAction::EvacuateAs(Some(mode)) => json!({ "action": "evacuate", "mode": mode.as_str() }),
         MemberAction::EvacuateAs(None) => json!({ "action": "evacuate" }),
@@ -95,27 +95,28 @@ pub fn set_member_state(name: &str, action: MemberAction) -> Request {
         .needs_if(mode == Some(EvacuationMode::RefreshMigrate), Feature::RefreshMigration)
 }
 
-/// Action of [`set_member_state`].
+/// The action that [`set_member_state`] performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberAction {
-    /// Move the instances away, whatever `cluster.evacuate` says: containers are stopped, moved and started.
+    /// Moves all instances off the member, regardless of `cluster.evacuate`. Containers are stopped, moved and
+    /// restarted.
     Evacuate,
-    /// Evacuate in this mode; none for the configured one (`cluster.evacuate`).
+    /// Evacuates in the given mode, or according to each instance's `cluster.evacuate` if `None`.
     EvacuateAs(Option<EvacuationMode>),
-    /// Move the instances back.
+    /// Moves the evacuated instances back to the member.
     Restore,
 }
 
-/// What the server does with the instances of an evacuated member.
+/// How the server handles the instances on a member that is being evacuated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EvacuationMode {
-    /// Stop them.
+    /// Stops the instances without moving them.
     Stop,
-    /// Stop, move and start them.
+    /// Stops, moves and restarts the instances.
     Migrate,
-    /// Move them while they run.
+    /// Live-migrates the instances.
     LiveMigrate,
-    /// Move them by repeated copies and stop them only for the last copy.
+    /// Copies the instances incrementally, and stops them only for the last copy.
     RefreshMigrate,
 }
 
@@ -130,34 +131,35 @@ impl EvacuationMode {
     }
 }
 
-/// All groups of members.
+/// Lists the cluster groups.
 pub fn groups() -> Request {
     Request::get("/1.0/cluster/groups?recursion=1").needs(Feature::ClusterGroups)
 }
-/// One group.
+/// Gets a cluster group.
 pub fn group(name: &str) -> Request {
     Request::get(group_path(name)).needs(Feature::ClusterGroups)
 }
-/// Creates a group.
+/// Creates a cluster group.
 pub fn create_group(name: &str, group: &ClusterGroupPut) -> Request {
     let mut body = json!(group);
     body["name"] = name.into();
     Request::post("/1.0/cluster/groups", &body).needs(Feature::ClusterGroups)
 }
-/// Replaces a group's members; `etag` from [`group`] (current servers ignore it). A member stays in its last group.
+/// Replaces a group's member list. A member cannot be removed from its last group. Get `etag` from [`group`], although
+/// current servers ignore it.
 pub fn update_group(name: &str, group: &ClusterGroupPut, etag: ETag) -> Request {
     Request::put(group_path(name), group, etag).needs(Feature::ClusterGroups)
 }
-/// Renames a group.
+/// Renames a cluster group.
 pub fn rename_group(name: &str, new_name: &str) -> Request {
     Request::post(group_path(name), &json!({ "name": new_name })).needs(Feature::ClusterGroups)
 }
-/// Deletes a group without members.
+/// Deletes a cluster group, which must be empty.
 pub fn delete_group(name: &str) -> Request {
     Request::delete(group_path(name)).needs(Feature::ClusterGroups)
 }
 
-/// Removes a member. `force` removes it without its cooperation, together with everything on it.
+/// Removes a member. With `force`, the member is not contacted, and everything on it is removed from the cluster too.
 pub fn remove_member(name: &str, force: bool) -> Request {
     Request::delete(member_path(name)).query_if("force", force.then_some("1"))
 }

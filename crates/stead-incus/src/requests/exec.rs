@@ -1,4 +1,4 @@
-//! Commands in instances.
+//! Requests for running commands in instances.
 
 use super::instances::path;
 use crate::{Feature, Request, types::Config};
@@ -7,28 +7,28 @@ use serde_json::json;
 /// A command to run in an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Command {
-    /// Program and arguments.
+    /// The program and its arguments.
     pub argv: Vec<String>,
-    /// Environment variables, in addition to the instance's.
+    /// Environment variables to add to the instance's own.
     pub environment: Config,
-    /// User id; 0 is root.
+    /// The user ID to run as.
     pub user: u32,
-    /// Group id.
+    /// The group ID to run as.
     pub group: u32,
-    /// Working directory; none for the user's home.
+    /// The working directory. Defaults to the user's home directory.
     pub directory: Option<String>,
-    /// Columns and rows of the terminal to run it in; none to run it with pipes.
+    /// The terminal size as (columns, rows), or `None` to use pipes.
     pub terminal: Option<(u16, u16)>,
 }
 
 impl Command {
-    /// A command with pipes, as root.
+    /// Creates a command that runs as root, without a terminal.
     pub fn new<S: Into<String>>(argv: impl IntoIterator<Item = S>) -> Self {
         Self { argv: argv.into_iter().map(Into::into).collect(), ..Self::default() }
     }
 }
 
-/// Starts a command. The server runs it once its websockets are connected.
+/// Starts a command. The server runs it once its WebSockets are connected.
 pub fn begin(project: &str, name: &str, command: &Command) -> Request {
     let (width, height) = command.terminal.unwrap_or_default();
     let request = Request::post(

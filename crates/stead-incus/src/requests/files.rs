@@ -1,39 +1,39 @@
-//! Files in instances.
+//! Requests for files inside instances.
 
 use super::instances::path as instance;
 use crate::{Body, Dialect, Feature, Request, Source, dialect::Header};
 use bytes::Bytes;
 
-/// Owner and permissions of a new file. The servers do not change those of an existing file.
+/// The owner and permissions of a new file. The server ignores them if the file already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Attributes {
-    /// User id; none for root.
+    /// The owner's user ID. Defaults to root.
     pub uid: Option<u32>,
-    /// Group id; none for root.
+    /// The owner's group ID. Defaults to root.
     pub gid: Option<u32>,
-    /// Permission bits, as `0o755`; none for the server's default.
+    /// Permission bits, such as `0o755`. If `None`, the server uses its default.
     pub mode: Option<u32>,
 }
 
-/// A file, link or directory to write.
+/// A file, symlink or directory to write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NewFile {
-    /// A file with these contents; replaces those of an existing file.
+    /// Creates or overwrites a file with the given contents.
     File(Source),
-    /// Bytes to append to a file.
+    /// Appends the given contents to a file.
     Append(Source),
-    /// A directory; it may exist already.
+    /// Creates a directory, unless it already exists.
     Directory,
-    /// A symbolic link to this target.
+    /// Creates a symlink to the given target.
     Symlink(String),
 }
 
-/// Reads a path. The answer is a file's contents (bytes), a link's target (bytes) or the names in a directory (an
-/// envelope); the headers say which.
+/// Reads a path. The response headers give the file type. The body is raw bytes for a file or a symlink, and a JSON
+/// envelope with the entry names for a directory.
 pub fn get(project: &str, name: &str, path: &str) -> Request {
     file(Request::get(instance(name, "/files")), project, path)
 }
-/// Writes a file, directory or link.
+/// Writes a file, directory or symlink.
 pub fn put(
     dialect: Dialect,
     project: &str,

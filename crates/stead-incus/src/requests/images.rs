@@ -1,4 +1,4 @@
-//! Images and their aliases.
+//! Requests for images and image aliases.
 
 use super::Scope;
 use crate::{
@@ -10,33 +10,34 @@ use crate::{
 use serde_json::{Value, json};
 use std::path::Path;
 
-/// All images. `filter` is in the server's filter language: `properties.os eq Debian`.
+/// Lists images. `filter` uses the server's filter syntax, such as `properties.os eq Debian`.
 pub fn list(scope: Scope<'_>, filter: Option<&str>) -> Request {
     scope
         .of(Request::get("/1.0/images?recursion=1"), Feature::ImagesAllProjects)
         .query_if("filter", filter)
         .needs_if(filter.is_some(), Feature::Filter)
 }
-/// One image, by its fingerprint or a prefix of it.
+/// Gets an image by its fingerprint or a fingerprint prefix.
 pub fn get(project: &str, fingerprint: &str) -> Request {
     Request::get(path(fingerprint)).query("project", project)
 }
-/// Replaces the changeable fields of an image; `etag` from [`get`].
+/// Replaces the writable fields of an image. Get `etag` from [`get`].
 pub fn update(project: &str, fingerprint: &str, image: &ImagePut, etag: ETag) -> Request {
     Request::put(path(fingerprint), image, etag).query("project", project)
 }
-/// Changes only the given properties.
+/// Updates only the given image properties.
 pub fn patch_properties(project: &str, fingerprint: &str, properties: &Config) -> Request {
     Request::patch(path(fingerprint), &json!({ "properties": properties })).query("project", project)
 }
-/// Uploads a unified image: one tar with metadata and root. `properties` override those of its metadata.
+/// Uploads a unified image, which is one tar archive with the metadata and the root filesystem. `properties` override
+/// the values in the metadata.
 pub fn upload_unified(dialect: Dialect, project: &str, file: &Path, properties: &Config) -> Request {
     let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let request = Request::upload("/1.0/images", Body::Raw(Source::File(file.to_owned())))
         .header(dialect.header(Header::FileName), name);
     with_properties(dialect, request, properties).query("project", project).within(TRANSFER_TIMEOUT)
 }
-/// Uploads a split image: a metadata tar and the root as tar or squashfs.
+/// Uploads a split image, which is a metadata archive plus a root filesystem in tar or squashfs format.
 pub fn upload_split(
     dialect: Dialect,
     project: &str,
@@ -63,20 +64,20 @@ fn with_properties(dialect: Dialect, request: Request, properties: &Config) -> R
     request.header(dialect.header(Header::Properties), pairs.join("&"))
 }
 
-/// Another server of the same engine, as the source of an image.
+/// A server to pull an image from. It must run the same engine.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ImageServer {
-    /// `https://address:port`.
+    /// The server's URL, as `https://address:port`.
     pub url: String,
-    /// Its certificate, PEM.
+    /// The server's certificate, in PEM format.
     pub certificate: String,
-    /// A secret from [`share`], needed for an image that is not public.
+    /// A secret from [`share`], required for private images.
     pub secret: Option<String>,
-    /// The image's project on that server.
+    /// The image's project on the source server.
     pub project: String,
 }
 
-/// Fetches an image from another server and gives it these aliases.
+/// Pulls an image from another server and assigns the given aliases.
 pub fn fetch(
     dialect: Dialect,
     project: &str,
@@ -105,7 +106,7 @@ pub fn fetch(
     .within(TRANSFER_TIMEOUT)
     .needs_if(!aliases.is_empty(), Feature::ImageAliases)
 }
-/// Fetches an image by its alias from a public server that speaks simplestreams. It is not updated later.
+/// Pulls an image by alias from a public simplestreams server, with auto-update disabled.
 pub fn fetch_public(project: &str, server: &str, alias: &str, kind: InstanceKind) -> Request {
     Request::post(
         "/1.0/images",
@@ -124,12 +125,12 @@ pub fn fetch_public(project: &str, server: &str, alias: &str, kind: InstanceKind
     .query("project", project)
     .within(TRANSFER_TIMEOUT)
 }
-/// Uploads an image as another server exported it ([`export`]), with the `Content-Type` of that answer.
+/// Uploads a file that was downloaded with [`export`], using the `Content-Type` of that download.
 pub fn upload_again(project: &str, file: &Path, content_type: &str) -> Request {
     let body = Body::Again { file: file.to_owned(), content_type: content_type.to_owned() };
     Request::upload("/1.0/images", body).query("project", project).within(TRANSFER_TIMEOUT)
 }
-/// Requests a secret with which another server can fetch an image that is not public.
+/// Creates a secret that lets another server pull a private image.
 pub fn share(project: &str, fingerprint: &str) -> Request {
     Request::post(format!("{}/secret", path(fingerprint)), &json!({})).query("project", project)
 }
@@ -145,11 +146,11 @@ pub fn publish(project: &str, instance: &str, properties: &Config, aliases: &[&s
     .within(TRANSFER_TIMEOUT)
     .needs_if(!aliases.is_empty(), Feature::ImageAliases)
 }
-/// Downloads an image: its file, or both files of a split image as a multipart form; not an envelope.
+/// Downloads an image. The response is the raw file, or a multipart form with both files of a split image.
 pub fn export(project: &str, fingerprint: &str) -> Request {
     Request::get(format!("{}/export", path(fingerprint))).query("project", project).within(TRANSFER_TIMEOUT)
 }
-/// Asks an image's source for a newer version.
+/// Updates an image from its source, if a newer version exists.
 pub fn refresh(project: &str, fingerprint: &str) -> Request {
     Request::post(format!("{}/refresh", path(fingerprint)), &json!({}))
         .query("project", project)
@@ -160,11 +161,11 @@ pub fn refresh(project: &str, fingerprint: &str) -> Request {
 pub fn delete(project: &str, fingerprint: &str) -> Request {
     Request::delete(path(fingerprint)).query("project", project)
 }
-/// All aliases.
+/// Lists the image aliases.
 pub fn aliases(project: &str) -> Request {
     Request::get("/1.0/images/aliases?recursion=1").query("project", project)
 }
-/// One alias.
+/// Gets an image alias.
 pub fn alias(project: &str, name: &str) -> Request {
     Request::get(alias_path(name)).query("project", project)
 }
@@ -173,16 +174,16 @@ pub fn create_alias(project: &str, name: &str, fingerprint: &str) -> Request {
     Request::post("/1.0/images/aliases", &json!({ "name": name, "target": fingerprint, "description": "" }))
         .query("project", project)
 }
-/// Points an alias at another image; `etag` from [`alias`].
+/// Points an alias at a different image. Get `etag` from [`alias`].
 pub fn update_alias(project: &str, name: &str, fingerprint: &str, etag: ETag) -> Request {
     Request::put(alias_path(name), &json!({ "target": fingerprint, "description": "" }), etag)
         .query("project", project)
 }
-/// Renames an alias.
+/// Renames an image alias.
 pub fn rename_alias(project: &str, name: &str, new_name: &str) -> Request {
     Request::post(alias_path(name), &json!({ "name": new_name })).query("project", project)
 }
-/// Deletes an alias.
+/// Deletes an image alias.
 pub fn delete_alias(project: &str, name: &str) -> Request {
     Request::delete(alias_path(name)).query("project", project)
 }
@@ -206,7 +207,7 @@ mod tests {
         let split = upload_split(Dialect::Lxd, "default", meta, root, &properties);
         assert_eq!(split.headers(), [("X-LXD-properties", "os=A%20%26%20B".to_owned())]);
         assert_eq!(shown(&split), "POST /1.0/images?project=default (bytes)");
-        let Body::Multipart(parts) = split.body() else { panic!("not multipart") };
+        let Body::Multipart(parts) = split.body() else { panic!("expected a multipart body") };
         assert_eq!(
             parts.iter().map(|p| (p.name, p.file_name.as_str())).collect::<Vec<_>>(),
             [("metadata", "meta.tar"), ("rootfs", "root.squashfs")]

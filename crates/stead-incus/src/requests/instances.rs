@@ -1,4 +1,4 @@
-//! Instances: listing, creating, changing, moving, snapshots.
+//! Requests for instances and their snapshots and logs.
 
 use super::Scope;
 use crate::{
@@ -10,21 +10,22 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 
-/// Level of detail in a list of instances.
+/// The level of detail in an instance list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Detail {
-    /// Settings only.
+    /// Returns only the configuration.
     Settings,
-    /// Also state and snapshots. This is expensive: the server asks every member, and every member its instances.
+    /// Also returns the state and snapshots. This is expensive, because the server queries every instance on every
+    /// member.
     #[default]
     State,
 }
 
-/// All instances of all projects, with their states.
+/// Lists the instances in all projects, including their state.
 pub fn list_all() -> Request {
     list(Scope::AllProjects, Detail::State, None)
 }
-/// Instances. `filter` is in the server's filter language: `status eq Running and config.user.group eq web`.
+/// Lists instances. `filter` uses the server's filter syntax, such as `status eq Running and config.user.group eq web`.
 pub fn list(scope: Scope<'_>, detail: Detail, filter: Option<&str>) -> Request {
     let recursion = match detail {
         Detail::Settings => "1",
@@ -35,20 +36,22 @@ pub fn list(scope: Scope<'_>, detail: Detail, filter: Option<&str>) -> Request {
         .query_if("filter", filter)
         .needs_if(filter.is_some(), Feature::Filter)
 }
-/// One instance; the answer has an ETag.
+/// Gets an instance and its ETag.
 pub fn get(project: &str, name: &str) -> Request {
     Request::get(path(name, "")).query("project", project)
 }
-/// One instance with its state and snapshots. The answer has the same ETag as that of [`get`].
+/// Gets an instance with its state and snapshots. The ETag is the same as for [`get`].
 pub fn get_full(project: &str, name: &str) -> Request {
     Request::get(path(name, "")).query("recursion", "1").query("project", project)
 }
-/// Replaces an instance's settings.
+/// Replaces an instance's configuration.
 pub fn update(project: &str, name: &str, instance: &InstancePut, etag: ETag) -> Request {
     Request::put(path(name, ""), instance, etag).query("project", project)
 }
-/// Changes only the given settings and devices. The description is always sent, because the servers treat a missing one as
-/// empty; [`Client::patch_instance`](crate::Client::patch_instance) sends the current one.
+/// Updates only the given configuration keys and devices.
+///
+/// The description is required, because the server would clear it otherwise.
+/// [`Client::patch_instance`](crate::Client::patch_instance) fills in the current one.
 pub fn patch(
     project: &str,
     name: &str,
@@ -61,27 +64,27 @@ pub fn patch(
     Request::patch(path(name, ""), &body).if_match(etag).query("project", project)
 }
 
-/// Source of a new instance.
+/// The source that a new instance is created from.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub enum InstanceSource {
-    /// No source: an empty root disk.
+    /// An empty root disk.
     #[default]
     Empty,
-    /// A local image by an alias.
+    /// A local image, identified by an alias.
     Alias(String),
-    /// A local image by its fingerprint or a prefix of it.
+    /// A local image, identified by its fingerprint or a fingerprint prefix.
     Fingerprint(String),
-    /// An instance of this server or cluster, or one of its snapshots (`name/snapshot`).
+    /// An instance or snapshot (`name/snapshot`) on the same server or cluster.
     Copy {
-        /// Name of the instance or snapshot.
+        /// The name of the source instance or snapshot.
         name: String,
-        /// Its project, if it differs from the new instance's.
+        /// The source project, if it differs from the new instance's project.
         project: Option<String>,
-        /// Leave out its snapshots.
+        /// Whether to skip the source's snapshots.
         instance_only: bool,
-        /// Bring an earlier copy up to date instead of creating one.
+        /// Whether to update an existing copy incrementally.
         refresh: bool,
-        /// Do not fail when files vanish during the copy.
+        /// Whether to ignore files that disappear during the copy.
         allow_inconsistent: bool,
     },
 }
@@ -119,33 +122,33 @@ impl InstanceSource {
     }
 }
 
-/// Parameters of a new instance.
+/// Parameters for creating an instance.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct NewInstance {
-    /// Its name.
+    /// The instance name.
     pub name: String,
-    /// Container or virtual machine.
+    /// Whether to create a container or a virtual machine.
     pub kind: InstanceKind,
-    /// What it is created from.
+    /// The image or instance to create it from.
     pub source: InstanceSource,
-    /// Its architecture, which a copy between members needs; empty: the source's.
+    /// The CPU architecture, which is required for copies between members. If empty, the source's architecture is used.
     pub architecture: String,
-    /// Settings.
+    /// The instance's configuration keys.
     pub config: Config,
-    /// Devices.
+    /// The instance's devices.
     pub devices: Devices,
-    /// Profiles in the order they are applied; empty for `default`.
+    /// The profiles to apply, in order. If empty, `default` is used.
     pub profiles: Vec<String>,
-    /// Free-text description.
+    /// A free-form description.
     pub description: String,
-    /// Deleted when it stops.
+    /// Whether the instance is deleted when it stops.
     pub ephemeral: bool,
-    /// Start the instance in the same operation.
+    /// Whether to start the instance in the same operation.
     pub start: bool,
 }
 
 impl NewInstance {
-    /// An instance of a local image.
+    /// Describes an instance created from the local image `alias`.
     pub fn of_image(name: impl Into<String>, alias: impl Into<String>) -> Self {
         Self { name: name.into(), source: InstanceSource::Alias(alias.into()), ..Self::default() }
     }
@@ -178,7 +181,7 @@ impl NewInstance {
     }
 }
 
-/// Creates an instance, on `target` (a member or `@group`) if that is given.
+/// Creates an instance. `target` optionally selects a member or an `@group`.
 pub fn create(project: &str, target: Option<&str>, instance: &NewInstance) -> Request {
     let body = instance.body(instance.source.body());
     let request = Request::post("/1.0/instances", &body)
@@ -202,30 +205,30 @@ pub fn rename(project: &str, name: &str, new_name: &str) -> Request {
     Request::post(path(name, ""), &json!({ "name": new_name })).query("project", project)
 }
 
-/// Action of [`set_state`].
+/// The action that [`set_state`] performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StateAction {
-    /// Start the instance.
+    /// Starts the instance.
     Start,
-    /// Ask it to shut down.
+    /// Shuts the instance down cleanly.
     Stop,
-    /// Stop it without asking.
+    /// Stops the instance forcibly.
     Kill,
-    /// Save the state of its processes and stop it; [`start`] can resume from that state.
+    /// Saves the instance's runtime state and stops it. [`start`] can resume from that state.
     StopStateful,
-    /// Stop and start it.
+    /// Restarts the instance.
     Restart,
-    /// Pause its processes.
+    /// Pauses the instance's processes.
     Freeze,
-    /// Resume its processes.
+    /// Resumes the instance's processes.
     Unfreeze,
 }
 
-/// Current state of an instance.
+/// Gets the runtime state of an instance.
 pub fn state(project: &str, name: &str) -> Request {
     Request::get(path(name, "/state")).query("project", project)
 }
-/// Starts or stops an instance; `timeout` (whole seconds) limits its shutdown.
+/// Changes an instance's power state. `timeout` limits a clean shutdown, and is rounded down to seconds.
 pub fn set_state(project: &str, name: &str, action: StateAction, timeout: Duration) -> Request {
     let (action, force, stateful) = match action {
         StateAction::Start => ("start", false, false),
@@ -243,63 +246,66 @@ pub fn set_state(project: &str, name: &str, action: StateAction, timeout: Durati
     Request::put_untagged(path(name, "/state"), &body).query("project", project)
 }
 
-/// Starts an instance. `stateful` resumes from its saved state, which a plain start discards.
+/// Starts an instance. With `stateful`, it resumes from its saved state; otherwise that state is discarded.
 pub fn start(project: &str, name: &str, stateful: bool) -> Request {
     let body = json!({ "action": "start", "force": false, "timeout": 0, "stateful": stateful });
     Request::put_untagged(path(name, "/state"), &body).query("project", project)
 }
 
-/// Target and options of a move within the cluster or server.
+/// The target and options for moving an instance within a cluster or server.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct Move {
-    /// Member or `@group`; none to stay on its member.
+    /// The target member or `@group`. If `None`, the instance stays on its current member.
     #[serde(skip)]
     pub target: Option<String>,
-    /// New name.
+    /// A new name for the instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// New pool for its root disk.
+    /// A new pool for the root disk.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
-    /// New project.
+    /// A new project for the instance.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
-    /// Move it while it runs, with its processes.
+    /// Whether to live-migrate the instance.
     pub live: bool,
-    /// Move it while it runs, by repeated copies; it is stopped only for the last copy and started on the target.
+    /// Whether to copy the running instance incrementally. It is stopped only for the last copy, then started on the
+    /// target.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refresh: bool,
-    /// Leave its snapshots behind.
+    /// Whether to move the instance without its snapshots.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub instance_only: bool,
-    /// Do not fail when files vanish during the move.
+    /// Whether to ignore files that disappear during the move.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_inconsistent: bool,
-    /// New settings.
+    /// New configuration keys to apply during the move.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config: Option<Config>,
-    /// New devices.
+    /// New devices to apply during the move.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub devices: Option<Devices>,
-    /// New profiles.
+    /// New profiles to apply during the move.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub profiles: Option<Vec<String>>,
 }
 
 impl Move {
-    /// Moves a stopped instance to a member.
+    /// Describes a move of a stopped instance to `member`.
     pub fn to(member: impl Into<String>) -> Self {
         Self { target: Some(member.into()), ..Self::default() }
     }
 }
 
-/// Moves an instance. If it runs and neither `live` nor `refresh` is set, Incus refuses; LXD 5.0 shuts it down (30 s),
-/// moves it and starts it.
+/// Moves an instance.
+///
+/// If the instance is running and neither `live` nor `refresh` is set, Incus rejects the request. LXD 5.0 instead shuts
+/// the instance down with a 30 s timeout, moves it and restarts it.
 pub fn relocate(project: &str, name: &str, to: &Move) -> Request {
     let mut body = json!(to);
     body["migration"] = true.into();
     if to.name.is_none() {
-        // Old LXD requires a name.
+        // Old LXD versions require a name.
         body["name"] = name.into();
     }
     Request::post(path(name, ""), &body)
@@ -313,15 +319,15 @@ pub fn relocate(project: &str, name: &str, to: &Move) -> Request {
         .needs_if(to.config.is_some() || to.devices.is_some() || to.profiles.is_some(), Feature::MoveConfig)
 }
 
-/// Snapshots of an instance.
+/// Lists an instance's snapshots.
 pub fn snapshots(project: &str, name: &str) -> Request {
     Request::get(path(name, "/snapshots")).query("recursion", "1").query("project", project)
 }
-/// One snapshot.
+/// Gets a snapshot.
 pub fn snapshot(project: &str, name: &str, snapshot: &str) -> Request {
     Request::get(snapshot_path(name, snapshot)).query("project", project)
 }
-/// Creates a snapshot; `stateful` includes the state of the processes. `expires_at` is RFC 3339.
+/// Creates a snapshot. With `stateful`, it includes the runtime state. `expires_at` is an RFC 3339 timestamp.
 pub fn create_snapshot(
     project: &str,
     name: &str,
@@ -337,7 +343,7 @@ pub fn create_snapshot(
         .query("project", project)
         .needs_if(expires_at.is_some(), Feature::SnapshotExpiry)
 }
-/// Restores an instance to one of its snapshots.
+/// Restores an instance from one of its snapshots.
 pub fn restore_snapshot(project: &str, name: &str, snapshot: &str, stateful: bool, etag: ETag) -> Request {
     Request::put(path(name, ""), &json!({ "restore": snapshot, "stateful": stateful }), etag)
         .query("project", project)
@@ -346,7 +352,7 @@ pub fn restore_snapshot(project: &str, name: &str, snapshot: &str, stateful: boo
 pub fn rename_snapshot(project: &str, name: &str, snapshot: &str, new_name: &str) -> Request {
     Request::post(snapshot_path(name, snapshot), &json!({ "name": new_name })).query("project", project)
 }
-/// Changes when a snapshot expires (RFC 3339).
+/// Sets a snapshot's expiry date, as an RFC 3339 timestamp.
 pub fn expire_snapshot(project: &str, name: &str, snapshot: &str, expires_at: &str, etag: ETag) -> Request {
     Request::put(snapshot_path(name, snapshot), &json!({ "expires_at": expires_at }), etag)
         .query("project", project)
@@ -357,15 +363,15 @@ pub fn delete_snapshot(project: &str, name: &str, snapshot: &str) -> Request {
     Request::delete(snapshot_path(name, snapshot)).query("project", project)
 }
 
-/// API paths of an instance's log files.
+/// Lists the API paths of an instance's log files.
 pub fn logs(project: &str, name: &str) -> Request {
     Request::get(path(name, "/logs")).query("project", project)
 }
-/// One log file; the answer is its bytes, not an envelope.
+/// Downloads a log file. The response is raw bytes, not a JSON envelope.
 pub fn log(project: &str, name: &str, file: &str) -> Request {
     Request::get(path(name, &format!("/logs/{}", encode(file)))).query("project", project)
 }
-/// Log of an instance's console; the answer is bytes, not an envelope.
+/// Downloads an instance's console log. The response is raw bytes, not a JSON envelope.
 pub fn console_log(project: &str, name: &str) -> Request {
     Request::get(path(name, "/console")).query("project", project).needs(Feature::ConsoleLog)
 }

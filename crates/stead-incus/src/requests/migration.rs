@@ -1,12 +1,14 @@
-//! Copies between servers that do not know each other. One side offers an operation with secrets, the other connects to
-//! its websockets; with a relay, the client connects to both.
+//! Requests for copying instances between servers that do not have to trust each other.
+//!
+//! One server creates an operation with one-time secrets, and the other connects to its WebSockets. In relay mode, the
+//! client connects to both.
 
 use super::instances::{NewInstance, path};
 use crate::{Feature, Request};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Who connects to whom in a copy.
+/// The direction in which the migration connection is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Mode {
     /// The target connects to the source.
@@ -14,31 +16,31 @@ pub enum Mode {
     Pull,
     /// The source connects to the target.
     Push,
-    /// The client connects to both and relays the data.
+    /// The client connects to both servers and relays the data.
     Relay,
 }
 
-/// The websockets of the other side.
+/// Connection details for the other server's migration operation.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// `https://address:port/1.0/operations/UUID`.
+    /// The operation's URL: `https://address:port/1.0/operations/UUID`.
     pub operation: String,
-    /// Its certificate, PEM.
+    /// The server's certificate, in PEM format.
     pub certificate: String,
-    /// Secrets by websocket name.
+    /// The one-time secret for each WebSocket, keyed by name.
     pub secrets: BTreeMap<String, String>,
 }
 
-/// Options of a copy.
+/// Options for copying an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CopyOptions {
-    /// Include the running processes.
+    /// Whether to include the runtime state.
     pub live: bool,
-    /// Leave out its snapshots.
+    /// Whether to skip the instance's snapshots.
     pub instance_only: bool,
-    /// Bring an earlier copy up to date.
+    /// Whether to update an existing copy incrementally.
     pub refresh: bool,
-    /// Do not fail when files vanish during the copy.
+    /// Whether to ignore files that disappear during the copy.
     pub allow_inconsistent: bool,
 }
 
@@ -51,7 +53,7 @@ impl CopyOptions {
     }
 }
 
-/// Asks the source to send an instance: to whoever connects (`to` is none), or to `to`.
+/// Starts the sending side of a copy. The source connects to `to`, or waits for a connection if `to` is `None`.
 pub fn send(project: &str, name: &str, options: CopyOptions, to: Option<&Peer>) -> Request {
     let mut body = json!({
         "name": name,
@@ -71,8 +73,10 @@ pub fn send(project: &str, name: &str, options: CopyOptions, to: Option<&Peer>) 
     options.needs(request.needs_if(to.is_some(), Feature::PushTarget))
 }
 
-/// Asks the target to receive an instance: from `from` (pull), or from whoever connects (push, relay). `base_image` is the
-/// fingerprint of the image the instance was created from, if known: less data is sent if the target has it.
+/// Starts the receiving side of a copy. The target connects to `from`, or waits for a connection if `from` is `None`.
+///
+/// `base_image` is the fingerprint of the instance's original image. Less data is transferred if the target has that
+/// image.
 pub fn receive(
     project: &str,
     target: Option<&str>,

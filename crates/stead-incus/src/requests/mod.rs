@@ -1,5 +1,5 @@
-//! Every request Stead makes, as pure functions that return a [`Request`](crate::Request). Tests assert the method, path,
-//! body and needed features of a request.
+//! Pure functions that build each [`Request`](crate::Request) that Stead sends. Tests can check a request's method,
+//! path, body and required features without a server.
 
 pub mod certificates;
 pub mod cluster;
@@ -18,12 +18,12 @@ pub mod warnings;
 
 use crate::{Feature, Request};
 
-/// Projects that a list covers.
+/// The projects to include in a list request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope<'a> {
-    /// One project.
+    /// A single project.
     Project(&'a str),
-    /// All projects the client may see.
+    /// All projects that the client can access.
     AllProjects,
 }
 
@@ -36,7 +36,7 @@ impl Scope<'_> {
     }
 }
 
-/// A request on one line, for assertions.
+/// Formats a request on one line, for assertions.
 #[cfg(test)]
 pub(crate) fn shown(r: &Request) -> String {
     match r.body() {

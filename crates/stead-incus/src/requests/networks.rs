@@ -1,4 +1,4 @@
-//! Networks managed by the engine.
+//! Requests for managed networks.
 
 use super::Scope;
 use crate::{
@@ -8,11 +8,11 @@ use crate::{
 };
 use serde_json::json;
 
-/// All networks.
+/// Lists networks.
 pub fn list(scope: Scope<'_>) -> Request {
     scope.of(Request::get("/1.0/networks?recursion=1"), Feature::NetworksAllProjects)
 }
-/// One network.
+/// Gets a network.
 pub fn get(project: &str, name: &str) -> Request {
     Request::get(path(name)).query("project", project)
 }
@@ -24,18 +24,18 @@ pub fn create(project: &str, name: &str, kind: &str, config: &Config, descriptio
     )
     .query("project", project)
 }
-/// Replaces a network's settings; `etag` from [`get`].
+/// Replaces a network's configuration. Get `etag` from [`get`].
 pub fn update(project: &str, name: &str, network: &NetworkPut, etag: ETag) -> Request {
     Request::put(path(name), network, etag).query("project", project)
 }
-/// A network's addresses and traffic, on the member that answers or on `target`.
+/// Gets a network's addresses and traffic counters on `target`, or on the member that receives the request.
 pub fn state(project: &str, name: &str, target: Option<&str>) -> Request {
     Request::get(format!("{}/state", path(name)))
         .query("project", project)
         .query_if("target", target)
         .needs(Feature::NetworkState)
 }
-/// The addresses a network has leased.
+/// Lists a network's DHCP leases.
 pub fn leases(project: &str, name: &str) -> Request {
     Request::get(format!("{}/leases", path(name))).query("project", project).needs(Feature::NetworkLeases)
 }
@@ -43,7 +43,7 @@ pub fn leases(project: &str, name: &str) -> Request {
 pub fn delete(project: &str, name: &str) -> Request {
     Request::delete(path(name)).query("project", project)
 }
-/// Changes only the given settings.
+/// Updates only the given configuration keys of a network.
 pub fn patch(project: &str, name: &str, config: &Config) -> Request {
     Request::patch(path(name), &json!({ "config": config })).query("project", project)
 }

@@ -1,39 +1,40 @@
-//! Operations: background work of the server.
+//! Requests for background operations.
 
 use super::Scope;
 use crate::{Feature, Request, request::encode};
 use std::time::Duration;
 
-/// Operations of every member, by status: `{"running": […], "success": […]}`. Ended ones are listed for five seconds.
+/// Lists the operations on all members, grouped by status: `{"running": […], "success": […]}`. Finished operations are
+/// listed for five seconds.
 pub fn list(scope: Scope<'_>) -> Request {
     scope.of(Request::get("/1.0/operations?recursion=1"), Feature::OperationsAllProjects)
 }
-/// Waits at the server until the operation has ended or `timeout` is over. The client's time limit is 5 s longer, so that
-/// the server's answer comes first.
+/// Waits on the server until the operation finishes or `timeout` expires. The client's own timeout is 5 s longer, so
+/// that the server responds first.
 pub fn wait(path: &str, timeout: Duration) -> Request {
     let seconds = timeout.as_secs().max(1);
     Request::get(format!("{}/wait", bare(path)))
         .query("timeout", &seconds.to_string())
         .within(Duration::from_secs(seconds + 5))
 }
-/// Current state of an operation.
+/// Gets the current state of an operation.
 pub fn get(path: &str) -> Request {
     Request::get(bare(path))
 }
-/// Cancels an operation, if it can be cancelled.
+/// Cancels an operation. Not all operations can be cancelled.
 pub fn cancel(path: &str) -> Request {
     Request::delete(bare(path))
 }
-/// Connects to one of an operation's websockets.
+/// Connects to one of an operation's WebSockets.
 pub fn websocket(path: &str, secret: &str) -> Request {
     Request::get(format!("{}/websocket", bare(path))).query("secret", secret)
 }
-/// The path of an operation from its UUID.
+/// Returns the API path of the operation with the given UUID.
 pub fn path(id: &str) -> String {
     format!("/1.0/operations/{}", encode(id))
 }
 
-/// A path without its query: servers sometimes add one (`?project=p`), which is not needed to find the operation.
+/// Removes the query (`?project=p`) that servers sometimes append. It is not needed to find the operation.
 fn bare(path: &str) -> &str {
     path.split_once('?').map_or(path, |(p, _)| p)
 }

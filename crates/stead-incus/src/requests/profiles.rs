@@ -1,4 +1,4 @@
-//! Profiles.
+//! Requests for profiles.
 
 use super::Scope;
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
 };
 use serde_json::json;
 
-/// One profile.
+/// Gets a profile.
 pub fn get(project: &str, name: &str) -> Request {
     Request::get(path(name)).query("project", project)
 }
@@ -20,7 +20,7 @@ pub fn create(project: &str, name: &str, config: &Config, devices: &Devices, des
     )
     .query("project", project)
 }
-/// Replaces a profile; `etag` from [`get`].
+/// Replaces a profile. Get `etag` from [`get`].
 pub fn update(project: &str, name: &str, profile: &ProfilePut, etag: ETag) -> Request {
     Request::put(path(name), profile, etag).query("project", project)
 }
@@ -32,11 +32,11 @@ pub fn rename(project: &str, name: &str, new_name: &str) -> Request {
 pub fn delete(project: &str, name: &str) -> Request {
     Request::delete(path(name)).query("project", project)
 }
-/// All profiles.
+/// Lists profiles.
 pub fn list(scope: Scope<'_>) -> Request {
     scope.of(Request::get("/1.0/profiles?recursion=1"), Feature::ProfilesAllProjects)
 }
-/// Changes only the given settings and devices.
+/// Updates only the given configuration keys and devices of a profile.
 pub fn patch(project: &str, name: &str, config: &Config, devices: &Devices) -> Request {
     Request::patch(path(name), &json!({ "config": config, "devices": devices })).query("project", project)
 }

@@ -1,4 +1,4 @@
-//! Projects.
+//! Requests for projects.
 
 use crate::{
     ETag, Feature, Request,
@@ -7,7 +7,7 @@ use crate::{
 };
 use serde_json::json;
 
-/// One project.
+/// Gets a project.
 pub fn get(name: &str) -> Request {
     Request::get(path(name))
 }
@@ -15,7 +15,7 @@ pub fn get(name: &str) -> Request {
 pub fn create(name: &str, config: &Config, description: &str) -> Request {
     Request::post("/1.0/projects", &json!({ "name": name, "config": config, "description": description }))
 }
-/// Replaces a project's settings; `etag` from [`get`].
+/// Replaces a project's configuration. Get `etag` from [`get`].
 pub fn update(name: &str, project: &ProjectPut, etag: ETag) -> Request {
     Request::put(path(name), project, etag)
 }
@@ -23,15 +23,15 @@ pub fn update(name: &str, project: &ProjectPut, etag: ETag) -> Request {
 pub fn delete(name: &str) -> Request {
     Request::delete(path(name))
 }
-/// Usage of a project against its limits.
+/// Gets a project's resource usage and limits.
 pub fn state(name: &str) -> Request {
     Request::get(format!("{}/state", path(name))).needs(Feature::ProjectUsage)
 }
-/// All projects.
+/// Lists all projects.
 pub fn list() -> Request {
     Request::get("/1.0/projects?recursion=1")
 }
-/// Changes only the given settings.
+/// Updates only the given configuration keys of a project.
 pub fn patch(name: &str, config: &Config) -> Request {
     Request::patch(path(name), &json!({ "config": config }))
 }

@@ -1,55 +1,57 @@
-//! The server itself.
+//! Requests for the server's own configuration, resources and metrics.
 
 use crate::{ETag, Feature, Request, types::Config};
 use serde_json::json;
 use std::time::Duration;
 
-/// Time limit of a request that the server answers by itself, whatever state its cluster is in.
+/// Timeout for requests that the server can handle without the cluster database.
 const WITHOUT_DATABASE: Duration = Duration::from_secs(30);
 
-/// The server's settings, version and extensions.
+/// Gets the server's configuration, version and extensions.
 pub fn get() -> Request {
     Request::get("/1.0").within(WITHOUT_DATABASE)
 }
-/// The same with the settings specific to `member`.
+/// Gets the configuration, version and extensions of a cluster member.
 pub fn get_of(member: &str) -> Request {
     get().query("target", member)
 }
-/// Changes only the given settings. An empty value removes a setting.
+/// Updates only the given server configuration keys. An empty value removes a key.
 pub fn patch_config(config: &Config) -> Request {
     Request::patch("/1.0", &json!({ "config": config }))
 }
-/// As [`patch_config`], if no setting has changed since `etag` was read with [`get`].
+/// Like [`patch_config`], but fails if any key was modified after `etag` was read with [`get`].
 pub fn patch_config_if(config: &Config, etag: ETag) -> Request {
     patch_config(config).if_match(Some(etag))
 }
-/// Changes settings specific to `member`.
+/// Updates member-specific configuration keys.
 pub fn patch_config_of(member: &str, config: &Config) -> Request {
     patch_config(config).query("target", member)
 }
-/// Replaces all settings; `etag` from [`get`]. `user.*` settings stay unless given with an empty value.
+/// Replaces the entire server configuration. `user.*` keys are kept unless they are set to an empty value. Get `etag`
+/// from [`get`].
 pub fn put_config(config: &Config, etag: ETag) -> Request {
     Request::put("/1.0", &json!({ "config": config }), etag)
 }
-/// Hardware resources of the server, or of `member` of its cluster.
+/// Gets the hardware resources of the server or of a cluster member.
 pub fn resources(member: Option<&str>) -> Request {
     Request::get("/1.0/resources").query_if("target", member).needs(Feature::Resources)
 }
-/// Measurements of the server that answers, or of `member`, and of the instances on it. The answer is OpenMetrics text,
-/// not an envelope.
+/// Gets the metrics of a member and its instances. `member` defaults to the member that receives the request. The
+/// response is OpenMetrics text, not a JSON envelope.
 pub fn metrics(project: Option<&str>, member: Option<&str>) -> Request {
     Request::get("/1.0/metrics")
         .query_if("project", project)
         .query_if("target", member)
         .needs(Feature::Metrics)
 }
-/// SQL on the global database: members, and the milliseconds since their last heartbeats. The leader writes these times and computes the
-/// difference: no other clock has a part in it.
+/// SQL query for the global database that returns each member's heartbeat age in milliseconds. The leader both writes
+/// the timestamps and computes the age, so clock skew has no effect.
 pub const HEARTBEATS: &str =
     "SELECT name, CAST((julianday('now') - julianday(heartbeat)) * 86400000 AS INTEGER) AS age_ms FROM nodes";
 
-/// Runs SQL on one of the engine's databases (`local` or `global`), as `admin sql` does. Unix socket only. The API has no
-/// other way to see a member that began to join and never finished.
+/// Runs SQL on the engine's `local` or `global` database, like `admin sql`. Works only over the Unix socket.
+///
+/// This is the only way to find a member whose join did not complete.
 pub fn sql(database: &str, query: &str) -> Request {
     Request::post("/internal/sql", &json!({ "database": database, "query": query }))
 }

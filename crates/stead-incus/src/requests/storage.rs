@@ -1,4 +1,4 @@
-//! Storage pools and their volumes.
+//! Requests for storage pools and volumes.
 
 use super::Scope;
 use crate::{
@@ -8,29 +8,30 @@ use crate::{
 };
 use serde_json::json;
 
-/// All pools.
+/// Lists all storage pools.
 pub fn pools() -> Request {
     Request::get("/1.0/storage-pools?recursion=1")
 }
-/// One pool.
+/// Gets a storage pool.
 pub fn pool(name: &str) -> Request {
     Request::get(path(name))
 }
-/// Creates a pool.
+/// Creates a storage pool.
 pub fn create_pool(name: &str, driver: &str, config: &Config, description: &str) -> Request {
     Request::post(
         "/1.0/storage-pools",
         &json!({ "name": name, "driver": driver, "config": config, "description": description }),
     )
 }
-/// Replaces a pool's settings; `etag` from [`pool`]. It is none only for LXD 5.0, which sends none for pools.
+/// Replaces a pool's configuration. Get `etag` from [`pool`]; it is `None` only for LXD 5.0, which sends no ETag for
+/// pools.
 pub fn update_pool(name: &str, pool: &StoragePoolPut, etag: Option<ETag>) -> Request {
     match etag {
         Some(etag) => Request::put(path(name), pool, etag),
         None => Request::put_untagged(path(name), pool),
     }
 }
-/// A pool's space on the member that answers, or on `target`.
+/// Gets a pool's disk usage on `target`, or on the member that receives the request.
 pub fn pool_space(name: &str, target: Option<&str>) -> Request {
     Request::get(format!("{}/resources", path(name))).query_if("target", target)
 }
@@ -38,17 +39,18 @@ pub fn pool_space(name: &str, target: Option<&str>) -> Request {
 pub fn delete_pool(name: &str) -> Request {
     Request::delete(path(name))
 }
-/// Changes only the given settings.
+/// Updates only the given configuration keys of a pool.
 pub fn patch_pool(name: &str, config: &Config) -> Request {
     Request::patch(path(name), &json!({ "config": config }))
 }
 
-/// Volumes of a pool, of every member and kind.
+/// Lists a pool's volumes of all types on all members.
 pub fn volumes(pool: &str, scope: Scope<'_>) -> Request {
     let list = Request::get(format!("{}/volumes?recursion=1", path(pool)));
     scope.of(list, Feature::VolumesAllProjects)
 }
-/// One volume. `kind` is `custom`, `container`, …; `target` is the member that holds it, needed for local storage.
+/// Gets a volume. `kind` is the volume type, such as `custom` or `container`. For local storage, `target` must name the
+/// member that has the volume.
 pub fn volume(pool: &str, project: &str, kind: &str, name: &str, target: Option<&str>) -> Request {
     Request::get(volume_path(pool, kind, name)).query("project", project).query_if("target", target)
 }
@@ -68,7 +70,7 @@ pub fn create_volume(
     .query("project", project)
     .query_if("target", target)
 }
-/// Replaces a volume's settings; `etag` from [`volume`].
+/// Replaces a volume's configuration. Get `etag` from [`volume`].
 pub fn update_volume(
     pool: &str,
     project: &str,
@@ -82,7 +84,7 @@ pub fn update_volume(
         .query("project", project)
         .query_if("target", target)
 }
-/// Space used by a volume.
+/// Gets a volume's disk usage.
 pub fn volume_state(pool: &str, project: &str, kind: &str, name: &str, target: Option<&str>) -> Request {
     Request::get(format!("{}/state", volume_path(pool, kind, name)))
         .query("project", project)

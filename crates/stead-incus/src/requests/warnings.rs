@@ -1,17 +1,17 @@
-//! Warnings of the server.
+//! Requests for server warnings.
 
 use crate::{Feature, Request, request::encode};
 use serde_json::json;
 
-/// All warnings.
+/// Lists all warnings.
 pub fn list() -> Request {
     Request::get("/1.0/warnings?recursion=1").needs(Feature::Warnings)
 }
-/// One warning.
+/// Gets a warning.
 pub fn get(uuid: &str) -> Request {
     Request::get(path(uuid)).needs(Feature::Warnings)
 }
-/// Marks a warning as seen.
+/// Marks a warning as acknowledged.
 pub fn acknowledge(uuid: &str) -> Request {
     Request::put_untagged(path(uuid), &json!({ "status": "acknowledged" })).needs(Feature::Warnings)
 }

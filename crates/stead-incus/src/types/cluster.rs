@@ -1,32 +1,32 @@
-//! The cluster, its members and their groups.
+//! API types for clusters, members and groups.
 
 use super::{Config, StorageSpace, config, nullable};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// `GET /1.0/cluster`.
+/// The response to `GET /1.0/cluster`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Cluster {
-    /// Name of the member that answers.
+    /// The name of the member that responded.
     #[serde(default)]
     pub server_name: String,
     /// Whether the server is clustered.
     pub enabled: bool,
-    /// Keys for which a joining member must give values.
+    /// The configuration keys that a joining member must provide.
     #[serde(default, deserialize_with = "nullable")]
     pub member_config: Vec<MemberConfigKey>,
 }
 
-/// A setting that differs between members.
+/// A member-specific configuration key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberConfigKey {
-    /// `storage-pool` or `network`.
+    /// Either `storage-pool` or `network`.
     pub entity: String,
-    /// Name of the pool or network.
+    /// The name of the pool or network.
     pub name: String,
-    /// Key of the setting: `source`.
+    /// The configuration key, such as `source`.
     pub key: String,
-    /// Value for the joining member.
+    /// The value for the joining member.
     #[serde(default)]
     pub value: String,
 }
@@ -34,41 +34,41 @@ pub struct MemberConfigKey {
 /// A cluster member.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 pub struct Member {
-    /// Its name.
+    /// The member name.
     pub server_name: String,
-    /// `https://address:port`.
+    /// The member's URL, as `https://address:port`.
     #[serde(default)]
     pub url: String,
-    /// Whether it holds the database.
+    /// Whether the member stores a copy of the database.
     #[serde(default)]
     pub database: bool,
-    /// `Online`, `Offline`, `Evacuated`, `Blocked`, `Evacuating`, `Restoring`.
+    /// One of `Online`, `Offline`, `Evacuated`, `Blocked`, `Evacuating` and `Restoring`.
     pub status: String,
-    /// The reason for the status.
+    /// A human-readable explanation of the status.
     #[serde(default)]
     pub message: String,
-    /// `database-leader`, `database`, …
+    /// The member's roles, such as `database` and `database-leader`.
     #[serde(default, deserialize_with = "nullable")]
     pub roles: Vec<String>,
-    /// Settings: `scheduler.instance`, `user.*`.
+    /// The member's configuration, such as `scheduler.instance` and `user.*` keys.
     #[serde(default, deserialize_with = "config")]
     pub config: Config,
-    /// Architecture.
+    /// The CPU architecture.
     #[serde(default)]
     pub architecture: String,
-    /// Failure domain; `default` unless set.
+    /// The failure domain, which is `default` unless configured.
     #[serde(default)]
     pub failure_domain: String,
-    /// Free-text description.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// Groups it is in.
+    /// The cluster groups that the member belongs to.
     #[serde(default, deserialize_with = "nullable")]
     pub groups: Vec<String>,
 }
 
 impl Member {
-    /// The fields a `PUT` can change.
+    /// Returns the fields that a `PUT` can change.
     pub fn writable(&self) -> MemberPut {
         MemberPut {
             roles: self.roles.clone(),
@@ -83,29 +83,29 @@ impl Member {
 /// The fields of [`Member`] that a `PUT` can change.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct MemberPut {
-    /// Roles. Roles that the engine assigns itself must stay unchanged.
+    /// The member's roles. Roles that the engine assigns must be left unchanged.
     pub roles: Vec<String>,
-    /// Failure domain.
+    /// The failure domain.
     pub failure_domain: String,
-    /// Free-text description.
+    /// A free-form description.
     pub description: String,
-    /// Settings.
+    /// The member's configuration keys.
     pub config: Config,
-    /// Groups; at least one.
+    /// The member's cluster groups. At least one is required.
     pub groups: Vec<String>,
 }
 
-/// `GET /1.0/cluster/members/NAME/state`.
+/// The response to `GET /1.0/cluster/members/NAME/state`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct MemberState {
-    /// Load, memory and uptime, as from `sysinfo(2)`.
+    /// Load, memory and uptime, from `sysinfo(2)`.
     pub sysinfo: SystemInfo,
-    /// Pools, with their space on this member.
+    /// The disk usage of each storage pool on this member.
     #[serde(default, deserialize_with = "nullable")]
     pub storage_pools: BTreeMap<String, StorageSpace>,
 }
 
-/// Part of [`MemberState`].
+/// A member's uptime, load and memory usage.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct SystemInfo {
@@ -115,40 +115,40 @@ pub struct SystemInfo {
     /// Load averages over 1, 5 and 15 minutes.
     #[serde(deserialize_with = "nullable")]
     pub load_averages: Vec<f64>,
-    /// Memory in bytes.
+    /// Total memory in bytes.
     pub total_ram: u64,
-    /// Free memory in bytes, without caches and buffers.
+    /// Free memory in bytes, excluding caches and buffers.
     pub free_ram: u64,
     /// Shared memory in bytes.
     pub shared_ram: u64,
     /// Memory used by buffers, in bytes.
     pub buffered_ram: u64,
-    /// Swap in bytes.
+    /// Total swap space in bytes.
     pub total_swap: u64,
-    /// Free swap in bytes.
+    /// Free swap space in bytes.
     pub free_swap: u64,
     /// Number of processes.
     pub processes: u32,
 }
 
-/// A group of members.
+/// A named group of cluster members.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 pub struct ClusterGroup {
-    /// Its name.
+    /// The group name.
     pub name: String,
-    /// Free-text description.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// Names of its members.
+    /// The names of the group's members.
     #[serde(default, deserialize_with = "nullable")]
     pub members: Vec<String>,
-    /// Settings; servers without the extension `clustering_groups_config` have none.
+    /// The group's configuration, or `None` if the server lacks the `clustering_groups_config` extension.
     #[serde(default)]
     pub config: Option<Config>,
 }
 
 impl ClusterGroup {
-    /// The fields a `PUT` can change.
+    /// Returns the fields that a `PUT` can change.
     pub fn writable(&self) -> ClusterGroupPut {
         ClusterGroupPut {
             description: self.description.clone(),
@@ -161,11 +161,11 @@ impl ClusterGroup {
 /// The fields of [`ClusterGroup`] that a `PUT` can change.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct ClusterGroupPut {
-    /// Free-text description.
+    /// A free-form description.
     pub description: String,
-    /// Names of its members.
+    /// The names of the group's members.
     pub members: Vec<String>,
-    /// Settings.
+    /// The group's configuration keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config: Option<Config>,
 }

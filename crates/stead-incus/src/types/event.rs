@@ -1,31 +1,31 @@
-//! Events sent by the server.
+//! API types for server events.
 
 use super::OperationStatus;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fmt;
 
-/// One event.
+/// An event sent by the server.
 #[derive(Clone, PartialEq, Deserialize)]
 pub struct Event {
-    /// Kind of the event.
+    /// The event type.
     #[serde(rename = "type")]
     pub kind: EventKind,
-    /// Time of the event.
+    /// The time of the event.
     #[serde(default)]
     pub timestamp: String,
-    /// Contents, which depend on the kind; see [`Self::operation`] and [`Self::lifecycle`].
+    /// The payload, which depends on the event type. See [`Self::operation`] and [`Self::lifecycle`].
     #[serde(default)]
     pub metadata: Value,
-    /// Member that sent it.
+    /// The member that sent the event.
     #[serde(default)]
     pub location: String,
-    /// Project it belongs to.
+    /// The project that the event belongs to.
     #[serde(default)]
     pub project: String,
 }
 
-/// Leaves out the metadata: an operation's metadata may hold secrets.
+/// Omits the metadata, which may contain an operation's secrets.
 impl fmt::Debug for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Event")
@@ -37,25 +37,25 @@ impl fmt::Debug for Event {
     }
 }
 
-/// Kinds of events.
+/// The type of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum EventKind {
     /// An object was created, changed or deleted.
     Lifecycle,
-    /// An operation began, progressed or ended.
+    /// An operation started, made progress or finished.
     Operation,
-    /// A line of the server's log.
+    /// A message from the server's log.
     Logging,
-    /// A log line of a network's access list.
+    /// A log message from a network ACL.
     NetworkAcl,
-    /// A kind this crate does not know.
+    /// An event type that this crate does not recognize.
     #[serde(other)]
     Other,
 }
 
 impl EventKind {
-    /// Name of the kind in the API; none if it cannot be requested.
+    /// Returns the type's name in the API, or `None` if it cannot be subscribed to.
     pub(crate) fn as_str(self) -> Option<&'static str> {
         match self {
             Self::Lifecycle => Some("lifecycle"),
@@ -67,27 +67,27 @@ impl EventKind {
     }
 }
 
-/// An object was created, changed or deleted.
+/// The payload of a lifecycle event.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Lifecycle {
-    /// `instance-started`, `cluster-member-evacuated`, …
+    /// The action, such as `instance-started` or `cluster-member-evacuated`.
     pub action: String,
-    /// API path of the object.
+    /// The API path of the affected object.
     #[serde(default)]
     pub source: String,
-    /// Details, which depend on the action.
+    /// Additional details, which depend on the action.
     #[serde(default)]
     pub context: Value,
 }
 
 impl Event {
-    /// The operation of an [`EventKind::Operation`].
+    /// Returns the operation, if this is an [`EventKind::Operation`] event.
     pub fn operation(&self) -> Option<OperationStatus> {
         (self.kind == EventKind::Operation)
             .then(|| OperationStatus::deserialize(&self.metadata).ok())
             .flatten()
     }
-    /// The contents of an [`EventKind::Lifecycle`].
+    /// Returns the payload, if this is an [`EventKind::Lifecycle`] event.
     pub fn lifecycle(&self) -> Option<Lifecycle> {
         (self.kind == EventKind::Lifecycle).then(|| Lifecycle::deserialize(&self.metadata).ok()).flatten()
     }

@@ -1,53 +1,53 @@
-//! Images and their aliases.
+//! API types for images and image aliases.
 
 use super::{Config, config, nullable};
 use serde::{Deserialize, Serialize};
 
-/// An image.
+/// An image stored on the server.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 pub struct Image {
-    /// SHA-256, hexadecimal.
+    /// The SHA-256 fingerprint, in hexadecimal.
     pub fingerprint: String,
-    /// Its aliases.
+    /// The aliases that point to the image.
     #[serde(default, deserialize_with = "nullable")]
     pub aliases: Vec<ImageAlias>,
-    /// Properties.
+    /// Descriptive properties, such as `os` and `release`.
     #[serde(default, deserialize_with = "config")]
     pub properties: Config,
     /// Size in bytes.
     #[serde(default)]
     pub size: u64,
-    /// `container` or `virtual-machine`.
+    /// Either `container` or `virtual-machine`.
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// Architecture.
+    /// The CPU architecture.
     #[serde(default)]
     pub architecture: String,
-    /// Visible to untrusted clients.
+    /// Whether untrusted clients can download the image.
     #[serde(default)]
     pub public: bool,
-    /// Updated when its source has a newer version.
+    /// Whether the server updates the image when its source has a newer version.
     #[serde(default)]
     pub auto_update: bool,
-    /// Cached because an instance was created from it.
+    /// Whether the image was cached automatically when an instance was created from it.
     #[serde(default)]
     pub cached: bool,
-    /// Profiles of instances created from it.
+    /// The profiles applied to instances created from the image.
     #[serde(default, deserialize_with = "nullable")]
     pub profiles: Vec<String>,
-    /// When it may be deleted; year 1 means never.
+    /// When the image expires. A date in year 1 means never.
     #[serde(default)]
     pub expires_at: String,
-    /// When it was added to this server.
+    /// When the image was added to this server.
     #[serde(default)]
     pub uploaded_at: String,
-    /// Its project; empty on old servers.
+    /// The image's project. Old servers leave this empty.
     #[serde(default)]
     pub project: String,
 }
 
 impl Image {
-    /// The fields a `PUT` can change.
+    /// Returns the fields that a `PUT` can change.
     pub fn writable(&self) -> ImagePut {
         ImagePut {
             auto_update: self.auto_update,
@@ -62,28 +62,28 @@ impl Image {
 /// The fields of [`Image`] that a `PUT` can change.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct ImagePut {
-    /// Updated when its source has a newer version.
+    /// Whether the server updates the image when its source has a newer version.
     pub auto_update: bool,
-    /// Visible to untrusted clients.
+    /// Whether untrusted clients can download the image.
     pub public: bool,
-    /// Properties.
+    /// Descriptive properties, such as `os` and `release`.
     pub properties: Config,
-    /// Profiles of instances created from it.
+    /// The profiles applied to instances created from the image.
     pub profiles: Vec<String>,
-    /// When it may be deleted.
+    /// When the image expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<String>,
 }
 
-/// An alias of an image.
+/// A name that points to an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageAlias {
-    /// The alias.
+    /// The alias name.
     pub name: String,
-    /// Free-text description.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// Fingerprint; absent inside [`Image`].
+    /// The fingerprint of the target image. Empty in [`Image::aliases`].
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub target: String,
 }

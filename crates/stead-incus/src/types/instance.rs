@@ -1,91 +1,91 @@
-//! Instances.
+//! API types for instances and their state, snapshots and backups.
 
 use super::{Config, Devices, config, nullable};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Kind of an instance.
+/// The type of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum InstanceKind {
-    /// System container.
+    /// A system container.
     #[default]
     Container,
-    /// Virtual machine.
+    /// A virtual machine.
     VirtualMachine,
 }
 
-/// An instance, with its state if that was requested (recursion 2).
+/// A container or virtual machine. The state is included only if it was requested (`recursion=2`).
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 pub struct Instance {
-    /// Its name.
+    /// The instance name.
     pub name: String,
-    /// Its project.
+    /// The instance's project.
     #[serde(default)]
     pub project: String,
-    /// `container` or `virtual-machine`.
+    /// Either `container` or `virtual-machine`.
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// `Running`, `Stopped`, …
+    /// The status, such as `Running` or `Stopped`.
     #[serde(default)]
     pub status: String,
-    /// Member it is on; `none` when not clustered.
+    /// The member that hosts the instance, or `none` if the server is not clustered.
     #[serde(default)]
     pub location: String,
-    /// Architecture.
+    /// The CPU architecture.
     #[serde(default)]
     pub architecture: String,
-    /// Free-text description.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// Deleted when it stops.
+    /// Whether the instance is deleted when it stops.
     #[serde(default)]
     pub ephemeral: bool,
-    /// Has a saved state to resume from.
+    /// Whether the instance has a saved state to resume from.
     #[serde(default)]
     pub stateful: bool,
-    /// Its own settings.
+    /// The configuration set directly on the instance.
     #[serde(default, deserialize_with = "config")]
     pub config: Config,
-    /// Settings including those of its profiles.
+    /// The effective configuration, including keys inherited from profiles.
     #[serde(default, deserialize_with = "config")]
     pub expanded_config: Config,
-    /// Its own devices.
+    /// The devices set directly on the instance.
     #[serde(default, deserialize_with = "nullable")]
     pub devices: Devices,
-    /// Devices including those of its profiles.
+    /// The effective devices, including those inherited from profiles.
     #[serde(default, deserialize_with = "nullable")]
     pub expanded_devices: Devices,
-    /// Profiles.
+    /// The applied profiles, in order.
     #[serde(default, deserialize_with = "nullable")]
     pub profiles: Vec<String>,
-    /// When it was created.
+    /// When the instance was created.
     #[serde(default)]
     pub created_at: String,
-    /// When it was last started; 1970 means never.
+    /// When the instance was last started. A date in 1970 means never.
     #[serde(default)]
     pub last_used_at: String,
-    /// Its state, if it was requested and available.
+    /// The runtime state, if it was requested and is available.
     #[serde(default)]
     pub state: Option<InstanceState>,
-    /// Its snapshots, if they were requested.
+    /// The snapshots, if they were requested.
     #[serde(default)]
     pub snapshots: Option<Vec<Snapshot>>,
-    /// Its backups on the server, if they were requested.
+    /// The backups stored on the server, if they were requested.
     #[serde(default)]
     pub backups: Option<Vec<Backup>>,
 }
 
 impl Instance {
-    /// The setting by which an engine remembers whether an instance runs again: after a start of its host, or when its
-    /// member is restored. A stop by anybody else makes it `STOPPED`.
+    /// The configuration key that determines whether the engine restarts an instance after a host reboot or a member
+    /// restore. An explicit stop sets it to `STOPPED`.
     pub const LAST_POWER: &str = "volatile.last_state.power";
 
-    /// Whether it ran when its host was shut down or evacuated.
+    /// Returns whether the instance was running when its host was shut down or evacuated.
     pub fn ran_last(&self) -> bool {
         self.config.get(Self::LAST_POWER).is_some_and(|power| power == "RUNNING")
     }
-    /// The fields a `PUT` can change.
+    /// Returns the fields that a `PUT` can change.
     pub fn writable(&self) -> InstancePut {
         InstancePut {
             architecture: self.architecture.clone(),
@@ -97,7 +97,7 @@ impl Instance {
             description: self.description.clone(),
         }
     }
-    /// Global addresses of its interfaces, without loopback.
+    /// Returns the instance's global-scope IP addresses, excluding the loopback interface.
     pub fn global_addresses(&self) -> Vec<String> {
         self.state
             .iter()
@@ -113,100 +113,100 @@ impl Instance {
 /// The fields of [`Instance`] that a `PUT` can change.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct InstancePut {
-    /// Architecture.
+    /// The CPU architecture.
     pub architecture: String,
-    /// Its own settings.
+    /// The configuration set directly on the instance.
     pub config: Config,
-    /// Its own devices.
+    /// The devices set directly on the instance.
     pub devices: Devices,
-    /// Deleted when it stops.
+    /// Whether the instance is deleted when it stops.
     pub ephemeral: bool,
-    /// Profiles.
+    /// The applied profiles, in order.
     pub profiles: Vec<String>,
-    /// Has a saved state to resume from.
+    /// Whether the instance has a saved state to resume from.
     pub stateful: bool,
-    /// Free-text description.
+    /// A free-form description.
     pub description: String,
 }
 
-/// Current state of an instance.
+/// The runtime state of an instance.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct InstanceState {
-    /// `Running`, …
+    /// The status, such as `Running`.
     pub status: String,
-    /// Process id of its init, as the member sees it; 0 when stopped.
+    /// The host PID of the instance's init process, or 0 if it is stopped.
     pub pid: i64,
-    /// Number of processes; -1 if unknown.
+    /// The number of processes, or -1 if unknown.
     pub processes: i64,
-    /// Processor time.
+    /// CPU usage.
     pub cpu: InstanceCpu,
-    /// Memory.
+    /// Memory usage.
     pub memory: InstanceMemory,
-    /// Disks by device name.
+    /// Disk usage, keyed by device name.
     #[serde(deserialize_with = "nullable")]
     pub disk: BTreeMap<String, InstanceDisk>,
-    /// Network interfaces by name.
+    /// Network interfaces, keyed by name.
     #[serde(deserialize_with = "nullable")]
     pub network: BTreeMap<String, InstanceNetwork>,
-    /// When it was started; empty if the server does not report it.
+    /// When the instance was started. Empty if the server does not report it.
     pub started_at: String,
 }
 
-/// Part of [`InstanceState`].
+/// An instance's CPU usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 pub struct InstanceCpu {
-    /// Processor time since it was started, in nanoseconds; -1 if unknown.
+    /// CPU time since the instance started, in nanoseconds, or -1 if unknown.
     #[serde(rename = "usage")]
     pub usage_ns: i64,
 }
 
-/// Part of [`InstanceState`]; bytes.
+/// An instance's memory usage, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 pub struct InstanceMemory {
-    /// In use.
+    /// Current usage.
     pub usage: i64,
-    /// Highest usage so far.
+    /// Peak usage.
     pub usage_peak: i64,
-    /// The limit; 0 if the server does not report it.
+    /// The memory limit, or 0 if the server does not report it.
     pub total: i64,
-    /// Swapped out.
+    /// Swap usage.
     pub swap_usage: i64,
 }
 
-/// Part of [`InstanceState`]; bytes.
+/// The usage of an instance's disk, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 pub struct InstanceDisk {
-    /// In use.
+    /// Current usage.
     pub usage: i64,
-    /// The limit; 0 if there is none or the server does not report it.
+    /// The size limit, or 0 if there is none or the server does not report it.
     pub total: i64,
 }
 
-/// Part of [`InstanceState`].
+/// The state of an instance's network interface.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct InstanceNetwork {
-    /// Addresses.
+    /// The interface's IP addresses.
     #[serde(deserialize_with = "nullable")]
     pub addresses: Vec<InstanceAddress>,
-    /// Traffic.
+    /// Traffic counters.
     #[serde(deserialize_with = "nullable")]
     pub counters: Traffic,
-    /// Hardware address.
+    /// The MAC address.
     pub hwaddr: String,
-    /// Name of the interface's other end on the member.
+    /// The name of the interface's peer on the host.
     pub host_name: String,
     /// MTU in bytes.
     pub mtu: i64,
-    /// `up` or `down`.
+    /// Either `up` or `down`.
     pub state: String,
 }
 
-/// Traffic since the interface was created.
+/// Traffic counters since the interface was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 pub struct Traffic {
@@ -220,39 +220,39 @@ pub struct Traffic {
     pub packets_sent: i64,
 }
 
-/// Part of [`InstanceNetwork`].
+/// An IP address of an instance's network interface.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct InstanceAddress {
-    /// `inet` or `inet6`.
+    /// Either `inet` or `inet6`.
     pub family: String,
-    /// The address.
+    /// The IP address.
     pub address: String,
-    /// `global`, `link`, `local`.
+    /// One of `global`, `link` and `local`.
     pub scope: String,
 }
 
-/// A backup of an instance, kept on its server.
+/// An instance backup stored on the server.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 pub struct Backup {
-    /// Its name.
+    /// The backup name.
     pub name: String,
 }
 
 /// A snapshot of an instance.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 pub struct Snapshot {
-    /// Its name, without the instance's.
+    /// The snapshot name, without the instance name.
     pub name: String,
-    /// Includes the state of the processes.
+    /// Whether the snapshot includes the runtime state.
     #[serde(default)]
     pub stateful: bool,
-    /// When it was created.
+    /// When the snapshot was created.
     #[serde(default)]
     pub created_at: String,
-    /// When it expires; year 1 means never.
+    /// When the snapshot expires. A date in year 1 means never.
     #[serde(default)]
     pub expires_at: String,
-    /// Size in bytes; -1 or 0 if unknown.
+    /// The size in bytes, or -1 or 0 if unknown.
     #[serde(default)]
     pub size: i64,
 }

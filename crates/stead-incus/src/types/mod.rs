@@ -1,8 +1,9 @@
-//! The engine's objects, with the fields that Stead uses. Unknown keys are ignored, because newer servers add keys. Times
-//! are RFC 3339 strings as the servers write them; sizes are bytes.
+//! API objects, limited to the fields that Stead uses.
 //!
-//! The fields of an object that a `PUT` can change have a separate type (`…Put`), returned by the object's `writable`:
-//! get the object, change these fields, put them back with the ETag.
+//! Unknown keys are ignored, because newer servers add keys. Timestamps are RFC 3339 strings, and sizes are in bytes.
+//!
+//! Each object's writable fields have a separate `…Put` type. To update an object, fetch it, call `writable`, change
+//! the result and send it back with the ETag.
 
 mod cluster;
 mod event;
@@ -37,17 +38,17 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Configuration: values by key.
+/// Configuration keys and their values.
 pub type Config = BTreeMap<String, String>;
-/// Devices: configuration by device name.
+/// Device configurations, keyed by device name.
 pub type Devices = BTreeMap<String, Config>;
 
-/// Reads `null` as the default: Go writes nil maps and lists as `null`.
+/// Deserializes `null` as the default value, because Go writes nil maps and slices as `null`.
 fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(d: D) -> Result<T, D::Error> {
     Ok(Option::<T>::deserialize(d)?.unwrap_or_default())
 }
 
-/// Reads configuration: values are strings, but old LXD answers `GET /1.0` with other scalars as well.
+/// Deserializes a configuration map. Non-string values, which old LXD returns for `GET /1.0`, are converted to strings.
 fn config<'de, D: Deserializer<'de>>(d: D) -> Result<Config, D::Error> {
     let raw: BTreeMap<String, Value> = nullable(d)?;
     Ok(raw

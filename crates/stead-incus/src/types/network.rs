@@ -1,38 +1,38 @@
-//! Networks.
+//! API types for networks.
 
 use super::{Config, Traffic, config, nullable};
 use serde::{Deserialize, Serialize};
 
-/// A network.
+/// A managed network or an unmanaged host interface.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Network {
-    /// Its name.
+    /// The network name.
     pub name: String,
-    /// `bridge`, `physical`, …
+    /// The network type, such as `bridge` or `physical`.
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// Managed by the engine.
+    /// Whether the engine manages the network.
     #[serde(default)]
     pub managed: bool,
-    /// Settings.
+    /// The network's configuration keys.
     #[serde(default, deserialize_with = "config")]
     pub config: Config,
-    /// Free-text description.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// `Created`, …
+    /// The status, such as `Created`.
     #[serde(default)]
     pub status: String,
-    /// API paths of the objects that use it.
+    /// The API paths of the objects that use the network.
     #[serde(default, deserialize_with = "nullable")]
     pub used_by: Vec<String>,
-    /// Members it is on.
+    /// The members on which the network exists.
     #[serde(default, deserialize_with = "nullable")]
     pub locations: Vec<String>,
 }
 
 impl Network {
-    /// The fields a `PUT` can change.
+    /// Returns the fields that a `PUT` can change.
     pub fn writable(&self) -> NetworkPut {
         NetworkPut { config: self.config.clone(), description: self.description.clone() }
     }
@@ -41,65 +41,65 @@ impl Network {
 /// The fields of [`Network`] that a `PUT` can change.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct NetworkPut {
-    /// Settings.
+    /// The network's configuration keys.
     pub config: Config,
-    /// Free-text description.
+    /// A free-form description.
     pub description: String,
 }
 
-/// `GET /1.0/networks/NAME/state`: the state on one member.
+/// The state of a network on one member, from `GET /1.0/networks/NAME/state`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct NetworkState {
-    /// Addresses.
+    /// The interface's IP addresses.
     #[serde(default, deserialize_with = "nullable")]
     pub addresses: Vec<NetworkAddress>,
-    /// Traffic.
+    /// Traffic counters.
     #[serde(default, deserialize_with = "nullable")]
     pub counters: Traffic,
-    /// Hardware address.
+    /// The MAC address.
     #[serde(default)]
     pub hwaddr: String,
     /// MTU in bytes.
     #[serde(default)]
     pub mtu: i64,
-    /// `up` or `down`.
+    /// Either `up` or `down`.
     #[serde(default)]
     pub state: String,
-    /// `broadcast`, `loopback`, …
+    /// The interface type, such as `broadcast` or `loopback`.
     #[serde(rename = "type", default)]
     pub kind: String,
 }
 
-/// Part of [`NetworkState`].
+/// An IP address of a network's host interface.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct NetworkAddress {
-    /// `inet` or `inet6`.
+    /// Either `inet` or `inet6`.
     pub family: String,
-    /// The address.
+    /// The IP address.
     pub address: String,
-    /// Prefix length, as a string.
+    /// The prefix length, as a string.
     #[serde(default)]
     pub netmask: String,
-    /// `global`, `link`, `local`.
+    /// One of `global`, `link` and `local`.
     #[serde(default)]
     pub scope: String,
 }
 
-/// An address leased by a network.
+/// A DHCP lease or static address assignment.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct NetworkLease {
-    /// Host name of the holder.
+    /// The client's hostname.
     #[serde(default)]
     pub hostname: String,
-    /// Hardware address.
+    /// The client's MAC address.
     #[serde(default)]
     pub hwaddr: String,
-    /// The address.
+    /// The leased IP address.
     pub address: String,
-    /// `static`, `dynamic`, `gateway`, `uplink`.
+    /// One of `static`, `dynamic`, `gateway` and `uplink`.
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// Member the holder is on.
+    /// The member that hosts the client.
     #[serde(default)]
     pub location: String,
 }

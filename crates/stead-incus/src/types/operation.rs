@@ -1,47 +1,47 @@
-//! Operations: background work of the server.
+//! API types for background operations.
 
 use super::nullable;
 use serde::Deserialize;
 use serde_json::Value;
 use std::{collections::BTreeMap, fmt};
 
-/// An operation.
+/// The state of a background operation.
 #[derive(Clone, PartialEq, Deserialize)]
 pub struct OperationStatus {
-    /// UUID.
+    /// The operation's UUID.
     pub id: String,
-    /// `task`, `websocket`, `token`.
+    /// One of `task`, `websocket` and `token`.
     #[serde(default)]
     pub class: String,
-    /// Free-text description.
+    /// A human-readable description.
     #[serde(default)]
     pub description: String,
-    /// 103 running, 200 success, 400 failure, 401 cancelled; see [`Self::outcome`].
+    /// 103 (running), 200 (success), 400 (failure) or 401 (cancelled). See [`Self::outcome`].
     pub status_code: u16,
-    /// Details, which depend on the kind of work.
+    /// Additional details, which depend on the type of operation.
     #[serde(default)]
     pub metadata: Value,
-    /// The error if it failed.
+    /// The error message, if the operation failed.
     #[serde(default)]
     pub err: String,
-    /// API paths of the objects it works on, by kind.
+    /// The API paths of the affected objects, keyed by object type.
     #[serde(default, deserialize_with = "nullable")]
     pub resources: BTreeMap<String, Option<Vec<String>>>,
-    /// Whether it can be cancelled.
+    /// Whether the operation can be cancelled.
     #[serde(default)]
     pub may_cancel: bool,
-    /// Member it runs on; `none` when not clustered.
+    /// The member that runs the operation, or `none` if the server is not clustered.
     #[serde(default)]
     pub location: String,
-    /// When it began.
+    /// When the operation was created.
     #[serde(default)]
     pub created_at: String,
-    /// When its state last changed.
+    /// When the operation's state last changed.
     #[serde(default)]
     pub updated_at: String,
 }
 
-/// Leaves out the metadata, which may hold secrets of websockets or tokens.
+/// Omits the metadata, which may contain WebSocket secrets or tokens.
 impl fmt::Debug for OperationStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OperationStatus")
@@ -53,37 +53,37 @@ impl fmt::Debug for OperationStatus {
     }
 }
 
-/// Status code of an operation that was made, and not begun.
+/// Status code of an operation that has been created but not started.
 const PENDING: u16 = 105;
 
-/// State of an operation.
+/// Whether an operation has finished, and how.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It is still running.
+    /// The operation has not finished.
     Running,
-    /// It succeeded.
+    /// The operation succeeded.
     Success,
-    /// It failed.
+    /// The operation failed.
     Failure,
-    /// It was cancelled.
+    /// The operation was cancelled.
     Cancelled,
 }
 
-/// Progress of an operation, as far as the server reports it.
+/// The progress that the server reports for an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Progress {
-    /// The server's text for people: `rootfs: 52.4MB (10.1MB/s)`.
+    /// Human-readable progress, such as `rootfs: 52.4MB (10.1MB/s)`.
     pub text: String,
-    /// Percentage, 0 to 100.
+    /// Percent complete, from 0 to 100.
     pub percent: Option<u8>,
     /// Bytes processed so far.
     pub processed_bytes: Option<u64>,
-    /// Bytes per second.
+    /// The transfer rate, in bytes per second.
     pub speed_bytes: Option<u64>,
 }
 
 impl OperationStatus {
-    /// Its state, from the status code.
+    /// Returns the outcome that the status code represents.
     pub fn outcome(&self) -> Outcome {
         match self.status_code {
             200 => Outcome::Success,
@@ -92,14 +92,15 @@ impl OperationStatus {
             _ => Outcome::Running,
         }
     }
-    /// Whether the server is at work on it. One that was never begun is not: while the cluster's database has no majority, servers
-    /// make operations that they can neither record nor begin, and list them until they are restarted
-    /// (internal/server/operations/operations.go, `OperationCreate`).
+    /// Returns whether the operation has started and not yet finished.
+    ///
+    /// Pending operations do not count. Without quorum, servers create operations that they cannot start, and list them
+    /// until the next restart (`OperationCreate` in internal/server/operations/operations.go).
     pub fn is_at_work(&self) -> bool {
         self.outcome() == Outcome::Running && self.status_code != PENDING
     }
-    /// Its progress. Servers write a text under `<stage>_progress` and, for some work, numbers (as strings) under
-    /// `progress`.
+    /// Returns the operation's progress. Servers report text under `<stage>_progress`, and for some operations also
+    /// numbers under `progress`.
     pub fn progress(&self) -> Option<Progress> {
         let map = self.metadata.as_object()?;
         let text = map
@@ -124,8 +125,8 @@ impl OperationStatus {
             speed_bytes: number("speed"),
         })
     }
-    /// Secrets of its websockets by name: for migrations `control`, `fs`, … at the top level, for commands `0`, `1`, `2`
-    /// and `control` under `fds`.
+    /// Returns the WebSocket secrets, keyed by name. Migrations have `control`, `fs` and others at the top level of the
+    /// metadata. Commands have `0`, `1`, `2` and `control` under `fds`.
     pub fn secrets(&self) -> BTreeMap<String, String> {
         let metadata = self.metadata.get("fds").unwrap_or(&self.metadata);
         metadata

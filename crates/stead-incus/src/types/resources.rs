@@ -1,98 +1,98 @@
-//! Hardware resources of a member: `GET /1.0/resources`, with the fields that placement uses.
+//! API types for `GET /1.0/resources`, limited to the fields that placement uses.
 
 use super::nullable;
 use serde::Deserialize;
 
-/// Hardware resources of a member.
+/// The hardware resources of a member.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Resources {
-    /// Processors.
+    /// CPU count and topology.
     #[serde(default)]
     pub cpu: Cpu,
-    /// Memory.
+    /// Memory capacity and usage.
     #[serde(default)]
     pub memory: Memory,
-    /// Its load; none from servers without `resources_load`.
+    /// The system load, or `None` if the server lacks the `resources_load` extension.
     #[serde(default)]
     pub load: Option<Load>,
-    /// Kind and maker of the machine.
+    /// The machine's type and vendor.
     #[serde(default)]
     pub system: System,
 }
 
-/// Part of [`Resources`].
+/// A member's CPUs.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct Cpu {
-    /// Architecture.
+    /// The CPU architecture.
     pub architecture: String,
     /// Number of hardware threads.
     pub total: u64,
-    /// Sockets.
+    /// The CPU sockets.
     #[serde(deserialize_with = "nullable")]
     pub sockets: Vec<CpuSocket>,
 }
 
-/// Part of [`Cpu`].
+/// A physical CPU package.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct CpuSocket {
-    /// Model.
+    /// The model name.
     pub name: String,
-    /// Maker.
+    /// The vendor name.
     pub vendor: String,
-    /// Cores.
+    /// The socket's cores.
     #[serde(deserialize_with = "nullable")]
     pub cores: Vec<CpuCore>,
 }
 
-/// Part of [`CpuSocket`].
+/// A CPU core.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct CpuCore {
-    /// Number of the core in its socket.
+    /// The core's index within its socket.
     pub core: u64,
-    /// Threads.
+    /// The core's hardware threads.
     #[serde(deserialize_with = "nullable")]
     pub threads: Vec<CpuThread>,
 }
 
-/// Part of [`CpuCore`].
+/// A hardware thread.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct CpuThread {
-    /// Id, as used in `limits.cpu`.
+    /// The CPU ID, as used in `limits.cpu`.
     pub id: i64,
-    /// NUMA node it is on.
+    /// The thread's NUMA node.
     pub numa_node: u64,
-    /// Whether it is online.
+    /// Whether the thread is online.
     pub online: bool,
-    /// Whether it is isolated from the scheduler.
+    /// Whether the thread is isolated from the kernel scheduler.
     pub isolated: bool,
 }
 
-/// Part of [`Resources`]; bytes.
+/// A member's memory, in bytes.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct Memory {
     /// Total memory.
     pub total: u64,
-    /// Memory in use, without caches.
+    /// Memory in use, excluding caches.
     pub used: u64,
-    /// Memory in huge pages.
+    /// Memory reserved for huge pages.
     pub hugepages_total: u64,
-    /// Memory in huge pages that are in use.
+    /// Huge page memory in use.
     pub hugepages_used: u64,
-    /// By NUMA node.
+    /// The memory of each NUMA node.
     #[serde(deserialize_with = "nullable")]
     pub nodes: Vec<MemoryNode>,
 }
 
-/// Part of [`Memory`].
+/// The memory of one NUMA node.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct MemoryNode {
-    /// Number of the NUMA node.
+    /// The NUMA node's index.
     pub numa_node: u64,
     /// Total memory in bytes.
     pub total: u64,
@@ -100,7 +100,7 @@ pub struct MemoryNode {
     pub used: u64,
 }
 
-/// Part of [`Resources`].
+/// A member's load averages and process count.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct Load {
@@ -118,17 +118,17 @@ pub struct Load {
     pub processes: i64,
 }
 
-/// Part of [`Resources`].
+/// Identifies the machine that a member runs on.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 #[serde(default)]
 pub struct System {
-    /// UUID.
+    /// The system UUID.
     pub uuid: String,
-    /// Maker.
+    /// The system vendor.
     pub vendor: String,
-    /// Product.
+    /// The product name.
     pub product: String,
-    /// `physical`, `virtual-machine`, `container`.
+    /// One of `physical`, `virtual-machine` and `container`.
     #[serde(rename = "type")]
     pub kind: String,
 }

@@ -1,93 +1,94 @@
-//! The server itself, projects, profiles, certificates and warnings.
+//! API types for the server, projects, profiles, certificates and warnings.
 
 use super::{Config, Devices, Member, config, nullable};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// `GET /1.0`.
+/// The response to `GET /1.0`.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 pub struct Server {
-    /// Settings.
+    /// The server's configuration keys.
     #[serde(default, deserialize_with = "config")]
     pub config: Config,
-    /// Its API extensions.
+    /// The API extensions that the server supports.
     #[serde(default, deserialize_with = "nullable")]
     pub api_extensions: Vec<String>,
-    /// `trusted` or `untrusted`.
+    /// Whether the client is `trusted` or `untrusted`.
     #[serde(default)]
     pub auth: String,
-    /// Its environment; empty for untrusted clients.
+    /// Details about the server. Empty for untrusted clients.
     #[serde(default)]
     pub environment: Environment,
 }
 
 impl Server {
-    /// Whether it has this API extension.
+    /// Returns whether the server supports an API extension.
     pub fn has(&self, extension: &str) -> bool {
         self.api_extensions.iter().any(|e| e == extension)
     }
 }
 
-/// Part of [`Server`].
+/// A server's addresses, certificate and software versions.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 pub struct Environment {
-    /// Addresses it listens on, `address:port`.
+    /// The listen addresses, as `address:port`.
     #[serde(default, deserialize_with = "nullable")]
     pub addresses: Vec<String>,
-    /// Architectures it runs, the native one first.
+    /// The supported CPU architectures, with the native one first.
     #[serde(default, deserialize_with = "nullable")]
     pub architectures: Vec<String>,
-    /// Instance drivers: `lxc`, `qemu`, or `lxc | qemu`.
+    /// The available instance drivers: `lxc`, `qemu` or `lxc | qemu`.
     #[serde(default)]
     pub driver: String,
-    /// Its certificate, PEM.
+    /// The server certificate, in PEM format.
     #[serde(default)]
     pub certificate: String,
-    /// SHA-256 of the certificate, hexadecimal.
+    /// The SHA-256 fingerprint of the certificate, in hexadecimal.
     #[serde(default)]
     pub certificate_fingerprint: String,
-    /// Kernel version.
+    /// The host's kernel version.
     #[serde(default)]
     pub kernel_version: String,
-    /// `incus` or `lxd`.
+    /// Either `incus` or `lxd`.
     #[serde(default)]
     pub server: String,
-    /// Whether it is a member of a cluster.
+    /// Whether the server is a cluster member.
     #[serde(default)]
     pub server_clustered: bool,
-    /// Its name as a member.
+    /// The server's member name.
     #[serde(default)]
     pub server_name: String,
-    /// Process id of its daemon, which changes with a restart; 0 if not reported.
+    /// The daemon's PID, which changes on restart. 0 if not reported.
     #[serde(default)]
     pub server_pid: i64,
-    /// Version of the engine.
+    /// The engine version.
     #[serde(default)]
     pub server_version: String,
 }
 
-/// A project.
+/// A project, which groups instances and their resources.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Project {
-    /// Its name.
+    /// The project name.
     pub name: String,
-    /// Free-text description.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// Settings.
+    /// The project's configuration keys.
     #[serde(default, deserialize_with = "config")]
     pub config: Config,
-    /// API paths of the objects in it.
+    /// The API paths of the objects in the project.
     #[serde(default, deserialize_with = "nullable")]
     pub used_by: Vec<String>,
 }
 
 impl Project {
-    /// Whether a setting is true, in any spelling that the engines accept.
+    /// Returns whether a configuration key is true, in any spelling that the engines accept.
     pub fn is(&self, setting: &str) -> bool {
         stead_model::instance::is_true(self.config.get(setting).map(String::as_str))
     }
-    /// Whether its instances may not be on a member (internal/server/project/permissions.go, AllowClusterMember).
+    /// Returns whether the project's restrictions forbid instances on `member` (`AllowClusterMember` in
+    /// internal/server/project/permissions.go).
     pub fn excludes(&self, member: &Member) -> bool {
         let groups = self.config.get("restricted.cluster.groups").map_or("", String::as_str);
         let mut allowed = groups.split(',').map(str::trim).filter(|g| !g.is_empty()).peekable();
@@ -95,7 +96,7 @@ impl Project {
             && allowed.peek().is_some()
             && !allowed.any(|g| member.groups.iter().any(|of| of == g))
     }
-    /// The fields a `PUT` can change.
+    /// Returns the fields that a `PUT` can change.
     pub fn writable(&self) -> ProjectPut {
         ProjectPut { config: self.config.clone(), description: self.description.clone() }
     }
@@ -104,51 +105,51 @@ impl Project {
 /// The fields of [`Project`] that a `PUT` can change.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct ProjectPut {
-    /// Settings.
+    /// The project's configuration keys.
     pub config: Config,
-    /// Free-text description.
+    /// A free-form description.
     pub description: String,
 }
 
-/// `GET /1.0/projects/NAME/state`.
+/// The response to `GET /1.0/projects/NAME/state`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct ProjectState {
-    /// Usage by kind: `containers`, `memory`, `cpu`, `disk`, …
+    /// Usage keyed by resource, such as `containers`, `memory`, `cpu` or `disk`.
     #[serde(default, deserialize_with = "nullable")]
     pub resources: BTreeMap<String, ProjectUsage>,
 }
 
-/// Part of [`ProjectState`].
+/// A project's usage and limit for one resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ProjectUsage {
-    /// The limit; -1 if there is none.
+    /// The limit, or -1 if unlimited.
     pub limit: i64,
     /// The current usage.
     pub usage: i64,
 }
 
-/// A profile.
+/// A profile, which is a reusable set of instance configuration and devices.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Profile {
-    /// Its name.
+    /// The profile name.
     pub name: String,
-    /// Free-text description.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// Settings.
+    /// The profile's configuration keys.
     #[serde(default, deserialize_with = "config")]
     pub config: Config,
-    /// Devices.
+    /// The profile's devices.
     #[serde(default, deserialize_with = "nullable")]
     pub devices: Devices,
-    /// API paths of the instances that use it.
+    /// The API paths of the instances that use the profile.
     #[serde(default, deserialize_with = "nullable")]
     pub used_by: Vec<String>,
 }
 
 impl Profile {
-    /// The fields a `PUT` can change.
+    /// Returns the fields that a `PUT` can change.
     pub fn writable(&self) -> ProfilePut {
         ProfilePut {
             config: self.config.clone(),
@@ -161,68 +162,68 @@ impl Profile {
 /// The fields of [`Profile`] that a `PUT` can change.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct ProfilePut {
-    /// Settings.
+    /// The profile's configuration keys.
     pub config: Config,
-    /// Free-text description.
+    /// A free-form description.
     pub description: String,
-    /// Devices.
+    /// The profile's devices.
     pub devices: Devices,
 }
 
-/// A trusted certificate.
+/// An entry in the trust store.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Certificate {
-    /// SHA-256, hexadecimal.
+    /// The SHA-256 fingerprint, in hexadecimal.
     pub fingerprint: String,
-    /// Its name.
+    /// The name that the certificate is stored under.
     pub name: String,
-    /// `client`, `server`, `metrics`.
+    /// One of `client`, `server` and `metrics`.
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// The certificate, PEM.
+    /// The certificate, in PEM format.
     #[serde(default)]
     pub certificate: String,
-    /// Whether it is only for `projects`.
+    /// Whether the certificate can access only the projects in `projects`.
     #[serde(default)]
     pub restricted: bool,
-    /// The projects that it is restricted to.
+    /// The projects that a restricted certificate can access.
     #[serde(default)]
     pub projects: Vec<String>,
 }
 
-/// A warning of the server.
+/// A warning raised by the server.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Warning {
-    /// UUID.
+    /// The warning's UUID.
     pub uuid: String,
-    /// `new`, `acknowledged`, `resolved`.
+    /// One of `new`, `acknowledged` and `resolved`.
     #[serde(default)]
     pub status: String,
-    /// `low`, `moderate`, `high`.
+    /// One of `low`, `moderate` and `high`.
     #[serde(default)]
     pub severity: String,
-    /// Kind of the warning: `Offline cluster member`.
+    /// The warning type, such as `Offline cluster member`.
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// The latest message.
+    /// The most recent message.
     #[serde(default)]
     pub last_message: String,
-    /// How often it occurred.
+    /// The number of occurrences.
     #[serde(default)]
     pub count: i64,
-    /// Member it comes from; empty for all members.
+    /// The member that raised the warning. Empty if it applies to the entire cluster.
     #[serde(default)]
     pub location: String,
-    /// Project.
+    /// The affected project.
     #[serde(default)]
     pub project: String,
-    /// API path of the object it is about.
+    /// The API path of the affected object.
     #[serde(default)]
     pub entity_url: String,
-    /// When it first occurred.
+    /// When the warning first occurred.
     #[serde(default)]
     pub first_seen_at: String,
-    /// When it last occurred.
+    /// When the warning last occurred.
     #[serde(default)]
     pub last_seen_at: String,
 }

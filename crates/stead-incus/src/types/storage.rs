@@ -1,4 +1,4 @@
-//! Storage pools and volumes.
+//! API types for storage pools and volumes.
 
 use super::{Config, config, nullable};
 use serde::{Deserialize, Serialize};
@@ -6,28 +6,28 @@ use serde::{Deserialize, Serialize};
 /// A storage pool.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct StoragePool {
-    /// Its name.
+    /// The pool name.
     pub name: String,
-    /// `btrfs`, `dir`, …
+    /// The storage driver, such as `btrfs` or `dir`.
     pub driver: String,
-    /// Settings.
+    /// The pool's configuration keys.
     #[serde(default, deserialize_with = "config")]
     pub config: Config,
-    /// Free-text description.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// `Created`, `Pending`, `Errored`.
+    /// One of `Created`, `Pending` and `Errored`.
     #[serde(default)]
     pub status: String,
-    /// API paths of the objects that use it.
+    /// The API paths of the objects that use the pool.
     #[serde(default, deserialize_with = "nullable")]
     pub used_by: Vec<String>,
-    /// Members it is on; empty when not clustered.
+    /// The members on which the pool exists. Empty if the server is not clustered.
     #[serde(default, deserialize_with = "nullable")]
     pub locations: Vec<String>,
 }
 
-/// The drivers of Incus and LXD whose `isRemote` is true (`storage/drivers` of both engines).
+/// Storage drivers for which `isRemote` is true (`storage/drivers` in Incus and LXD).
 const SHARED_DRIVERS: [&str; 10] = [
     "alletra",
     "ceph",
@@ -42,12 +42,12 @@ const SHARED_DRIVERS: [&str; 10] = [
 ];
 
 impl StoragePool {
-    /// Whether its driver is known to be shared storage. [`Client::shared_pools`](crate::Client::shared_pools) asks the
-    /// server, and so also covers newer drivers.
+    /// Returns whether the pool's driver is a known shared storage driver.
+    /// [`Client::shared_pools`](crate::Client::shared_pools) queries the server, so it also covers newer drivers.
     pub fn is_shared(&self) -> bool {
         SHARED_DRIVERS.contains(&self.driver.as_str())
     }
-    /// The fields a `PUT` can change.
+    /// Returns the fields that a `PUT` can change.
     pub fn writable(&self) -> StoragePoolPut {
         StoragePoolPut { config: self.config.clone(), description: self.description.clone() }
     }
@@ -56,62 +56,62 @@ impl StoragePool {
 /// The fields of [`StoragePool`] that a `PUT` can change.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct StoragePoolPut {
-    /// Settings.
+    /// The pool's configuration keys.
     pub config: Config,
-    /// Free-text description.
+    /// A free-form description.
     pub description: String,
 }
 
-/// `GET /1.0/storage-pools/NAME/resources`: the space on one member.
+/// A pool's disk usage on one member, from `GET /1.0/storage-pools/NAME/resources`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 pub struct StorageSpace {
-    /// Space in bytes.
+    /// Disk space, in bytes.
     pub space: Amount,
-    /// Inodes; zero where the driver has none.
+    /// Inode counts, which are zero if the driver does not use inodes.
     pub inodes: Amount,
 }
 
-/// Part of [`StorageSpace`].
+/// The used and total amount of a resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 pub struct Amount {
-    /// Amount in use.
+    /// The amount in use.
     pub used: u64,
-    /// Total amount.
+    /// The total capacity.
     pub total: u64,
 }
 
-/// A volume of a pool.
+/// A storage volume.
 #[derive(Debug, Clone, PartialEq, Default, Deserialize)]
 pub struct Volume {
-    /// Its name; `instance/snapshot` for the volume of a snapshot.
+    /// The volume name. Snapshot volumes are named `instance/snapshot`.
     pub name: String,
-    /// `container`, `virtual-machine`, `image`, `custom`.
+    /// One of `container`, `virtual-machine`, `image` and `custom`.
     #[serde(rename = "type", default)]
     pub kind: String,
-    /// `filesystem`, `block`, `iso`.
+    /// One of `filesystem`, `block` and `iso`.
     #[serde(default)]
     pub content_type: String,
-    /// Settings.
+    /// The volume's configuration keys.
     #[serde(default, deserialize_with = "config")]
     pub config: Config,
-    /// Free-text description.
+    /// A free-form description.
     #[serde(default)]
     pub description: String,
-    /// Member it is on; `none` when not clustered, empty on shared storage.
+    /// The member that stores the volume. This is `none` if the server is not clustered, and empty for shared storage.
     #[serde(default)]
     pub location: String,
-    /// Its project; empty on old servers.
+    /// The volume's project. Old servers leave this empty.
     #[serde(default)]
     pub project: String,
-    /// API paths of the objects that use it.
+    /// The API paths of the objects that use the volume.
     #[serde(default, deserialize_with = "nullable")]
     pub used_by: Vec<String>,
 }
 
 impl Volume {
-    /// The fields a `PUT` can change.
+    /// Returns the fields that a `PUT` can change.
     pub fn writable(&self) -> VolumePut {
         VolumePut { config: self.config.clone(), description: self.description.clone() }
     }
@@ -120,16 +120,16 @@ impl Volume {
 /// The fields of [`Volume`] that a `PUT` can change.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct VolumePut {
-    /// Settings.
+    /// The volume's configuration keys.
     pub config: Config,
-    /// Free-text description.
+    /// A free-form description.
     pub description: String,
 }
 
-/// `GET …/volumes/TYPE/NAME/state`.
+/// The response to `GET …/volumes/TYPE/NAME/state`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct VolumeState {
-    /// Space in bytes; none if the driver does not measure it.
+    /// Disk usage in bytes, or `None` if the driver does not measure it.
     #[serde(default)]
     pub usage: Option<Amount>,
 }

@@ -1,5 +1,5 @@
-//! What a cluster file cannot mean, found before anything is started: addresses, networks, resources and published ports
-//! that no node can have. Each error has the path of its key.
+//! Validates a cluster file's addresses, networks, resources and forwarded ports before anything is started. Each error
+//! includes the path of the offending key.
 
 use super::{
     BackendChoice, COMPUTED_MACS, ClusterSpec, Engine, EngineKind, MachineDefaults, Network, Nodes, Publish,
@@ -15,24 +15,23 @@ use crate::{
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::{collections::BTreeMap, net::IpAddr};
 
-/// A key's path (`networks[1].ipv4`) and what is wrong with it.
+/// A key path, such as `networks[1].ipv4`, and a message that describes the problem.
 pub(super) type Fault = (String, String);
 
-/// Names that the kernel uses in every network namespace, or for all interfaces together, and ours.
+/// Interface names that are reserved by the kernel or by Stead.
 const TAKEN_LINKS: [&str; 14] = [
     "lo", "all", "default", "tunl0", "gre0", "gretap0", "erspan0", "ip_vti0", "ip6_vti0", "sit0", "ip6tnl0",
     "ip6gre0", "dummy0", "uplink",
 ];
-/// A node with services boots in this; less is a mistake of the unit.
+/// The minimum memory for a node with services. A smaller value probably has the wrong unit.
 const LEAST_MEMORY: Bytes = Bytes::mib(32);
-/// Kernel and initrd of a VM take half of it.
+/// A VM's kernel and initrd use about half of this.
 const LEAST_VM_MEMORY: Bytes = Bytes::mib(128);
-/// An engine's daemon alone takes 150 MiB.
+/// The engine's daemon alone uses about 150 MiB.
 const LEAST_ENGINE_MEMORY: Bytes = Bytes::mib(256);
-/// More than any host has.
 const MOST_CPUS: u32 = 1024;
 
-/// IPv4 prefixes that no interface can have, and why.
+/// IPv4 ranges that cannot be assigned to an interface, each with the reason.
 const UNUSABLE_V4: [(&str, &str); 5] = [
     ("0.0.0.0/8", "is reserved"),
     ("127.0.0.0/8", "is loopback"),
@@ -40,11 +39,11 @@ const UNUSABLE_V4: [(&str, &str); 5] = [
     ("224.0.0.0/4", "is multicast"),
     ("240.0.0.0/4", "is reserved"),
 ];
-/// The same of IPv6.
+/// IPv6 ranges that cannot be assigned to an interface, each with the reason.
 const UNUSABLE_V6: [(&str, &str); 3] =
     [("::/32", "is reserved"), ("fe80::/10", "is link-local"), ("ff00::/8", "is multicast")];
 
-/// Everything of this module.
+/// Runs all checks in this module.
 pub(super) fn check(spec: &ClusterSpec) -> Result<(), Fault> {
     machines(spec)?;
     hardware_addresses(&spec.nodes)?;
@@ -68,13 +67,13 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), Fault> {
     }
     match (&spec.kubernetes, spec.engine_kind()) {
         (Some(_), Some(kind)) if !kind.has_control_planes() => {
-            let why = format!("kubernetes: has the options of that engine, and this cluster's is {kind}");
+            let why = format!("kubernetes: this section requires `engine: kubernetes`, but the cluster's engine is {kind}");
             return Err(("kubernetes".to_owned(), why));
         }
         (section, kind) if section.is_some() || kind.is_some_and(EngineKind::has_control_planes) => {
             drop(spec.kubernetes_nodes()?);
         }
-        // The image may still bring Kubernetes: `up` checks again.
+        // The image may still provide Kubernetes, so `up` repeats this check.
         _ => {}
     }
     SystemSpec { sysctl: spec.sysctl.clone(), services: spec.services.clone(), ..Default::default() }
@@ -93,7 +92,7 @@ fn machines(spec: &ClusterSpec) -> Result<(), Fault> {
         if let Some(bad) = arguments
             .find(|word| word.is_empty() || word.contains(|c: char| c.is_whitespace() || c.is_control()))
         {
-            return fail("kernel_arguments", format!("{bad:?} is not one argument: write them as a list"));
+            return fail("kernel_arguments", format!("{bad:?} is not a single argument; put each argument in its own list entry"));
         }
         if let Some(Memory::Amount(amount)) = machine.memory {
             let (least, of) = if has_engine && is_member {
@@ -106,7 +105,7 @@ fn machines(spec: &ClusterSpec) -> Result<(), Fault> {
                 (LEAST_MEMORY, "a node")
             };
             if amount < least {
-                return fail("memory", format!("{amount} is too little: {of} needs at least {least}"));
+                return fail("memory", format!("{amount} is too small: {of} needs at least {least}"));
             }
         }
         Ok(())
@@ -126,22 +125,22 @@ fn machines(spec: &ClusterSpec) -> Result<(), Fault> {
         return Ok(());
     }
     if !spec.faults.is_empty() {
-        return Err(("faults".into(), "links on a remote are not this host's to impair".into()));
+        return Err(("faults".into(), "faults cannot be injected into a cluster that runs on a remote".into()));
     }
     let instance = |node: &crate::NodeName| format!("{}-{node}", spec.name);
     match spec.node_names().iter().map(instance).find(|name| name.len() > LONGEST_INSTANCE_NAME) {
         Some(name) => Err((
             "name".into(),
-            format!("instance {name} would have more than {LONGEST_INSTANCE_NAME} characters"),
+            format!("the instance name {name} would exceed {LONGEST_INSTANCE_NAME} characters; shorten the cluster or node name"),
         )),
         None => Ok(()),
     }
 }
 
-/// Incus and LXD take no longer one.
+/// The maximum length of an instance name in Incus and LXD.
 const LONGEST_INSTANCE_NAME: usize = 63;
 
-/// The keys of machines on a remote, and what they cannot have. The error is (key, why).
+/// Validates the keys that apply to machines on a remote. The error is a key and a message.
 fn remote(
     spec: &ClusterSpec,
     machine: &MachineDefaults,
@@ -151,25 +150,25 @@ fn remote(
     let has_pool = machine.disks.iter().flatten().any(|disk| disk.role == super::DiskRole::Storage);
     match (is_remote, &spec.machine.remote) {
         _ if machine.remote.is_some() && machine.remote != spec.machine.remote => {
-            Err(("remote", "all nodes run on one remote: name it in the cluster's own `machine`"))
+            Err(("remote", "all nodes must run on the same remote; set `remote` in the top-level `machine` section"))
         }
         (true, None) => Err((
             "backend",
-            "needs `remote` in the cluster's `machine`: a name that `stead fleet trust` has given",
+            "this backend requires `remote` in the top-level `machine` section; use a name from `stead fleet trust`",
         )),
-        (false, Some(_)) => Err(("backend", "with `remote`, all nodes have `backend: incus`")),
-        (false, None) if machine.privileged.is_some() => Err(("privileged", "is for `backend: incus`")),
+        (false, Some(_)) => Err(("backend", "every node must use `backend: incus` when `remote` is set")),
+        (false, None) if machine.privileged.is_some() => Err(("privileged", "this key requires `backend: incus`")),
         (true, _) if machine.persistent_root == Some(true) => {
-            Err(("persistent_root", "disks on a remote are folders, which cannot keep a root"))
+            Err(("persistent_root", "disks on a remote are directories, which cannot store a persistent root"))
         }
         (true, _) if has_pool => {
-            Err(("disks", "disks on a remote are folders, which cannot be a storage pool"))
+            Err(("disks", "disks on a remote are directories, which cannot be used as a storage pool"))
         }
         _ => Ok(()),
     }
 }
 
-/// Roles that nodes name are known; those without the engine alone have images of their own.
+/// Checks that every role exists, and that only roles outside the engine's cluster have their own image.
 fn roles(spec: &ClusterSpec) -> Result<(), Fault> {
     if let Nodes::List(nodes) = &spec.nodes {
         for (i, node) in nodes.iter().enumerate() {
@@ -177,7 +176,7 @@ fn roles(spec: &ClusterSpec) -> Result<(), Fault> {
             if ![NODE, ROUTER, TESTER].contains(&role.as_str()) && !spec.roles.contains_key(role) {
                 let known: Vec<&str> = spec.roles.keys().map(|role| role.as_str()).collect();
                 let known = [&[NODE, ROUTER, TESTER][..], &known[..]].concat().join(", ");
-                return Err((format!("nodes[{i}].role"), format!("{role} is not a role: there are {known}")));
+                return Err((format!("nodes[{i}].role"), format!("unknown role {role}, expected one of {known}")));
             }
         }
     }
@@ -187,9 +186,9 @@ fn roles(spec: &ClusterSpec) -> Result<(), Fault> {
             if counts.0[..i].iter().any(|(other, _)| other == role) {
                 return Err((key, format!("{role} is listed twice")));
             }
-            // Names of 48 characters, with a number of up to four digits at their end.
+            // Node names have at most 48 characters, including a number of up to four digits.
             if *count > 0 && role.as_str().len() > 44 {
-                return Err((key, format!("{role} is too long for a role: its nodes have a number, too")));
+                return Err((key, format!("role name {role} is too long: at most 44 characters leave space for the node number")));
             }
         }
     }
@@ -197,7 +196,8 @@ fn roles(spec: &ClusterSpec) -> Result<(), Fault> {
         if node.is_member && node.image.is_some() {
             return Err((
                 format!("roles.{}.image", node.role),
-                "members of the engine's cluster boot the cluster's image: the role needs `engine: false`"
+                "a role with its own image must set `engine: false`, because engine members must boot the \
+                 cluster's image"
                     .to_owned(),
             ));
         }
@@ -205,41 +205,41 @@ fn roles(spec: &ClusterSpec) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Networks that others carry.
+/// Validates VLANs and bonds.
 fn carried(spec: &ClusterSpec) -> Result<(), Fault> {
     for (i, network) in spec.networks.iter().enumerate() {
         let fail = |key: &str, why: String| Err((format!("networks[{i}].{key}"), why));
         if network.over.is_empty() {
             return match (network.vlan, network.bond) {
-                (Some(_), _) => fail("vlan", "needs `over`: the network that carries it".to_owned()),
-                (_, Some(_)) => fail("bond", "needs `over`: the networks that carry it".to_owned()),
+                (Some(_), _) => fail("vlan", "a VLAN requires `over`, which names its parent network".to_owned()),
+                (_, Some(_)) => fail("bond", "a bond requires `over`, which lists the networks to aggregate".to_owned()),
                 (None, None) => continue,
             };
         }
         if i == 0 {
             return fail(
                 "over",
-                "the first network has a bridge of its own: agents are reached on it".to_owned(),
+                "the first network cannot be a VLAN or bond, because Stead connects to the nodes over it".to_owned(),
             );
         }
         let is_before = |over: &&String| spec.networks[..i].iter().any(|other| other.name == **over);
         if let Some(over) = network.over.iter().find(|over| !is_before(over)) {
-            return fail("over", format!("{over} is not a network above {}", network.name));
+            return fail("over", format!("{over} must be a network that is defined before {}", network.name));
         }
         match network.vlan {
             Some(id) if !(1..=4094).contains(&id) => {
                 return fail("vlan", format!("{id} is not between 1 and 4094"));
             }
             Some(_) if network.over.len() > 1 => {
-                return fail("over", "one network carries it; make a bond of several first".to_owned());
+                return fail("over", "a VLAN has exactly one parent network; to use several, bond them first".to_owned());
             }
             Some(_) if network.bond.is_some() => {
-                return fail("bond", "is for networks without `vlan`".to_owned());
+                return fail("bond", "a network cannot have both `vlan` and `bond`".to_owned());
             }
             Some(id) => {
                 let same = |other: &&Network| other.vlan == Some(id) && other.over == network.over;
                 if let Some(other) = spec.networks[..i].iter().find(same) {
-                    return fail("vlan", format!("{id} is already the tag of {}", other.name));
+                    return fail("vlan", format!("VLAN ID {id} is already used by network {}", other.name));
                 }
             }
             None if spec.networks[..i].iter().any(|other| {
@@ -248,19 +248,19 @@ fn carried(spec: &ClusterSpec) -> Result<(), Fault> {
             {
                 return fail(
                     "over",
-                    "a bond is made of networks with bridges or links of their own".to_owned(),
+                    "a bond cannot contain VLANs or other bonds".to_owned(),
                 );
             }
             None => {}
         }
         if network.nat {
-            return fail("nat", "this host is not on it".to_owned());
+            return fail("nat", "NAT is not available on a VLAN or bond, because the host is not attached to it".to_owned());
         }
     }
     Ok(())
 }
 
-/// Faults are of links that there are, and of such that a link can have.
+/// Checks that each fault rule names an existing link and describes a valid fault.
 fn faults(spec: &ClusterSpec, topology: &Topology) -> Result<(), Fault> {
     for (i, rule) in spec.faults.iter().enumerate() {
         let fail = |key: &str, why: String| Err((format!("faults[{i}]{key}"), why));
@@ -271,16 +271,16 @@ fn faults(spec: &ClusterSpec, topology: &Topology) -> Result<(), Fault> {
         if faults == Default::default() {
             return fail(
                 "",
-                format!("{}: nothing is wrong: say `delay`, `loss`, `rate` or `down`", rule.link),
+                format!("the rule for {} has no fault; set `delay`, `loss`, `rate` or `down`", rule.link),
             );
         }
         if let Err(e) = faults.changed(&Default::default()) {
             return fail("", e.to_string());
         }
         match (rule.every, rule.lasts) {
-            (Some(_), None) => return fail(".every", "needs `for`: how long it lasts each time".to_owned()),
+            (Some(_), None) => return fail(".every", "`every` requires `for`, the duration of each occurrence".to_owned()),
             (Some(every), Some(lasts)) if every.0 <= lasts.0 => {
-                return fail(".every", format!("{every} is not longer than it lasts, which is {lasts}"));
+                return fail(".every", format!("the period {every} must be longer than the duration {lasts}"));
             }
             _ => {}
         }
@@ -294,24 +294,25 @@ fn hardware_addresses(nodes: &Nodes) -> Result<(), Fault> {
         let Some(mac) = node.mac else { continue };
         let fail = |why: String| Err((format!("nodes[{i}].mac"), format!("{mac} {why}")));
         if mac.0[0] & 1 != 0 {
-            return fail("is the address of a group, not of an interface".to_owned());
+            return fail("is a multicast address".to_owned());
         }
         if mac.0.starts_with(&COMPUTED_MACS) {
-            return fail("is in the range of virtual machines of Stead's".to_owned());
+            return fail("is in the range that Stead reserves for virtual machines".to_owned());
         }
         if let Some(other) = nodes[..i].iter().find(|other| other.mac == Some(mac)) {
-            return fail(format!("is also that of {}", other.name));
+            return fail(format!("is already used by {}", other.name));
         }
     }
     Ok(())
 }
 
-/// On bare metal the host's addresses are not Stead's to set, and `host: 0` only means that the nodes get no name server.
+/// Checks that the host has an address on the first network. Bare-metal clusters are exempt, because Stead does not
+/// configure the host there and `host: 0` only disables the nodes' DNS server.
 fn host_on_first_network(spec: &ClusterSpec) -> Result<(), Fault> {
     let is_bare_metal =
         matches!(&spec.nodes, Nodes::List(nodes) if nodes.iter().all(|node| node.mac.is_some()));
     if spec.networks.first().is_some_and(|first| first.host == Some(0) && (first.nat || !is_bare_metal)) {
-        let why = "the first network needs an address for this host, because agents are reached on it: remove `host: 0`";
+        let why = "the first network needs a host address, because Stead connects to the nodes over it; remove `host: 0`";
         return Err(("networks[0].host".to_owned(), why.to_owned()));
     }
     Ok(())
@@ -323,17 +324,17 @@ fn networks(networks: &[Network]) -> Result<(), Fault> {
         let name = network.name.as_str();
         let fail = |key: &str, why: String| Err((format!("networks[{i}].{key}"), why));
         if TAKEN_LINKS.contains(&name) {
-            return fail("name", format!("{name:?} is a name that the kernel uses itself"));
+            return fail("name", format!("{name:?} is a reserved interface name"));
         }
         if let Some(p) = network.ipv4
             && let Some(why) = unusable(p.into())
         {
-            return fail("ipv4", format!("{p} {why}: no node can have an address of it"));
+            return fail("ipv4", format!("{p} {why} and cannot be assigned to nodes"));
         }
         if let Some(p) = network.ipv6
             && let Some(why) = unusable(p.into())
         {
-            return fail("ipv6", format!("{p} {why}: no node can have an address of it"));
+            return fail("ipv6", format!("{p} {why} and cannot be assigned to nodes"));
         }
         for (key, prefix) in prefixes_of(network) {
             if let Some((other, whose)) = prefixes.iter().find(|(p, _)| overlap(p, &prefix)) {
@@ -365,7 +366,7 @@ pub(super) fn unusable(prefix: IpNet) -> Option<&'static str> {
     v4.chain(v6).find(|(p, _)| overlap(p, &prefix)).map(|(_, why)| why)
 }
 
-/// Fixed addresses are free host addresses of the first network; all nodes' addresses differ.
+/// Checks that static addresses are valid host addresses on the first network, and that all addresses are unique.
 fn addresses(spec: &ClusterSpec) -> Result<(), Fault> {
     let Some(network) = spec.networks.first() else { return Ok(()) };
     let nodes = if let Nodes::List(nodes) = &spec.nodes { &nodes[..] } else { &[] };
@@ -376,14 +377,14 @@ fn addresses(spec: &ClusterSpec) -> Result<(), Fault> {
             let prefixes: Vec<IpNet> = prefixes_of(network).map(|(_, p)| p).collect();
             let Some(prefix) = prefixes.iter().find(|p| p.contains(address)) else {
                 let all: Vec<String> = prefixes.iter().map(IpNet::to_string).collect();
-                return fail(format!("is not in {}, the first network's", all.join(" or ")));
+                return fail(format!("is outside the first network ({})", all.join(" or ")));
             };
             let broadcast = address.is_ipv4() && *address == prefix.broadcast();
             if *address == prefix.network() || broadcast {
-                return fail(format!("is the network's or the broadcast address of {prefix}"));
+                return fail(format!("is the network or broadcast address of {prefix}"));
             }
             if host.contains(address) {
-                return fail("is this host's on that network".to_owned());
+                return fail("is the host's address on this network".to_owned());
             }
         }
         for family in [IpAddr::is_ipv4 as fn(&IpAddr) -> bool, IpAddr::is_ipv6] {
@@ -391,14 +392,14 @@ fn addresses(spec: &ClusterSpec) -> Result<(), Fault> {
             if let [one, other, ..] = of_family.as_slice() {
                 return Err((
                     format!("nodes[{i}].addresses"),
-                    format!("{one} and {other}: a node has one address of each family"),
+                    format!("{one} and {other} are in the same address family, but a node can have only one address per family"),
                 ));
             }
         }
     }
     let on_networks = spec.networks.iter().flat_map(Network::host_addresses);
     let mut seen: BTreeMap<IpAddr, String> =
-        on_networks.map(|address| (address.addr(), "this host".to_owned())).collect();
+        on_networks.map(|address| (address.addr(), "the host".to_owned())).collect();
     for node in spec.resolve() {
         for nic in &node.nics {
             let network = spec.networks.iter().find(|network| network.name == nic.network);
@@ -407,7 +408,7 @@ fn addresses(spec: &ClusterSpec) -> Result<(), Fault> {
             }
             for address in nic.addresses.iter().map(IpNet::addr) {
                 if let Some(other) = seen.insert(address, node.name.to_string()) {
-                    let why = format!("{address} is already that of {other}");
+                    let why = format!("{address} is already used by {other}");
                     return Err((key_of_number(spec, &node), why));
                 }
             }
@@ -416,17 +417,17 @@ fn addresses(spec: &ClusterSpec) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Why a node's number gives it no address of its own on a network.
+/// Returns an error message if the node's number produces an unusable address on the network.
 fn numbered_out(node: &ResolvedNode, network: &Network, addresses: &[IpNet]) -> Option<String> {
     let is_of = |prefix: IpNet, ip: IpAddr| {
         prefix.contains(&ip) && ip != prefix.network() && (ip.is_ipv6() || ip != prefix.broadcast())
     };
     let has_place = |address: &IpNet| prefixes_of(network).any(|(_, prefix)| is_of(prefix, address.addr()));
     let lost = addresses.iter().find(|address| !has_place(address))?;
-    Some(format!("{} has number {}: {} is no address of a node", node.name, node.number, lost.addr()))
+    Some(format!("{} has number {}, which gives the unusable address {}", node.name, node.number, lost.addr()))
 }
 
-/// The key that gives a node its number.
+/// Returns the path of the key that determines a node's number.
 fn key_of_number(spec: &ClusterSpec, node: &ResolvedNode) -> String {
     match &spec.nodes {
         Nodes::List(_) => format!("nodes[{}].addresses", node.index),
@@ -440,7 +441,7 @@ fn publish(all: &[Publish]) -> Result<(), Fault> {
         let fail = |why: String| Err((format!("publish[{i}]"), format!("{one}: {why}")));
         let ip = one.listen.ip();
         if ip.is_multicast() || matches!(ip, IpAddr::V4(ip) if ip.is_broadcast()) {
-            return fail(format!("{ip} is not an address of this host"));
+            return fail(format!("cannot listen on the multicast or broadcast address {ip}"));
         }
         if let Some(other) = published_already(&all[..i], one) {
             return fail(format!("the port is already published by {other}"));
@@ -449,7 +450,7 @@ fn publish(all: &[Publish]) -> Result<(), Fault> {
     Ok(())
 }
 
-/// The one of `all` that listens where `one` wants to.
+/// Returns the entry in `all` whose listen address conflicts with that of `one`.
 pub(super) fn published_already<'a>(all: &'a [Publish], one: &Publish) -> Option<&'a Publish> {
     let ip = one.listen.ip();
     all.iter().find(|other| {
@@ -460,14 +461,14 @@ pub(super) fn published_already<'a>(all: &'a [Publish], one: &Publish) -> Option
     })
 }
 
-/// Names that a node cannot have.
+/// Rejects reserved node names.
 fn names(spec: &ClusterSpec) -> Result<(), Fault> {
     for (i, name) in spec.node_names().iter().enumerate() {
         let reserved = match name.as_str() {
-            "localhost" => Some("is every host's own name"),
-            // Members of an engine's cluster are shown as "none" where there is none.
+            "localhost" => Some("is reserved for the loopback address"),
+            // The engines report the location "none" for objects that are not on any member.
             "none" if spec.engine_kind() != Some(EngineKind::None) => {
-                Some("cannot be a member's name: engines say \"none\" where there is none")
+                Some("is reserved, because the engine uses it to mean that there is no member")
             }
             _ => None,
         };
@@ -489,7 +490,7 @@ mod tests {
         }
     }
 
-    /// File, line and key of each kind of what a cluster file cannot mean.
+    /// Checks the line number and message of each validation error.
     #[test]
     fn what_a_cluster_file_cannot_mean_is_refused_with_its_line() {
         let lan = "networks:\n- name: lan\n  ipv4: 10.0.0.0/24\n  ipv6: fd00::/64\n";
@@ -497,18 +498,18 @@ mod tests {
             |address: &str| format!("{lan}nodes:\n- name: a\n  addresses:\n  - {address}\n- name: b\n");
         for (yaml, line, says) in [
             ("nodes: 1\nmachine:\n  memory: 2048\n".to_owned(), 5, "has no unit"),
-            ("nodes: 1\nmachine:\n  memory: 1MiB\n".to_owned(), 5, "machine.memory: 1MiB is too little"),
+            ("nodes: 1\nmachine:\n  memory: 1MiB\n".to_owned(), 5, "machine.memory: 1MiB is too small"),
             ("nodes: 1\nengine: incus\nmachine:\n  memory: 200MiB\n".to_owned(), 6, "a node with an engine"),
             ("nodes: 1\nmachine:\n  cpus: 0\n".to_owned(), 5, "machine.cpus: 0 is not between"),
             ("nodes:\n- name: a\n- name: b\n  machine: {cpus: 0}\n".to_owned(), 6, "nodes[1].machine.cpus: 0"),
             ("nodes:\n- name: a\n- name: none\nengine: lxd\n".to_owned(), 5, "nodes[1].name: \"none\""),
-            ("nodes:\n- name: localhost\n".to_owned(), 4, "every host's own name"),
-            (node("10.0.1.5"), 9, "is not in 10.0.0.0/24 or fd00::/64"),
-            (node("10.0.0.0"), 9, "the network's or the broadcast address"),
-            (node("10.0.0.255"), 9, "the network's or the broadcast address"),
-            (node("10.0.0.1"), 9, "is this host's"),
-            (node("10.0.0.3"), 11, "is already that of a"),
-            ("nodes: 1\nnetworks:\n- {name: lo, ipv4: 10.0.0.0/24}\n".to_owned(), 5, "the kernel uses itself"),
+            ("nodes:\n- name: localhost\n".to_owned(), 4, "reserved for the loopback address"),
+            (node("10.0.1.5"), 9, "is outside the first network (10.0.0.0/24 or fd00::/64)"),
+            (node("10.0.0.0"), 9, "the network or broadcast address"),
+            (node("10.0.0.255"), 9, "the network or broadcast address"),
+            (node("10.0.0.1"), 9, "is the host's address"),
+            (node("10.0.0.3"), 11, "is already used by a"),
+            ("nodes: 1\nnetworks:\n- {name: lo, ipv4: 10.0.0.0/24}\n".to_owned(), 5, "reserved interface name"),
             ("nodes: 1\nnetworks:\n- {name: a, ipv4: 10.0.0.0/24, nat: true, host: 0}\n".to_owned(), 5, "networks[0].host: the first network needs"),
             ("nodes: 1\nnetworks:\n- {name: a, ipv4: 127.0.0.0/24}\n".to_owned(), 5, "is loopback"),
             ("nodes: 1\nnetworks:\n- {name: a, ipv4: 224.0.0.0/24}\n".to_owned(), 5, "is multicast"),
@@ -516,17 +517,17 @@ mod tests {
             ("nodes: 1\nnetworks:\n- {name: a, ipv4: 10.0.0.0/24, ipv6: 'fe80::/64'}\n".to_owned(), 5, "is link-local"),
             ("nodes: 2\npublish:\n- 127.0.0.1:80:node1:80\n- 127.0.0.1:80:node2:80\n".to_owned(), 6, "already published by 127.0.0.1:80:node1:80"),
             ("nodes: 2\npublish:\n- 0.0.0.0:80:node1:80\n- 127.0.0.1:80:node2:80\n".to_owned(), 6, "already published"),
-            ("nodes: 1\nsysctl:\n  nonsense: 1\n".to_owned(), 5, "\"nonsense\" is not a kernel parameter"),
+            ("nodes: 1\nsysctl:\n  bogus: 1\n".to_owned(), 5, "\"bogus\" is not a kernel parameter"),
             ("nodes: 1\nsysctl:\n  vm.max map: 1\n".to_owned(), 5, "is not a kernel parameter"),
-            ("nodes: 1\nservices:\n- name: a b\n  command: [x]\n".to_owned(), 5, "is not a service's name"),
-            ("nodes: 1\nservices:\n- name: a\n  command: [x]\n  after: [b]\n- name: b\n  command: [x]\n  after: [a]\n".to_owned(), 4, "wait for each other: a -> b"),
-            ("nodes: 1\nservices:\n- name: a\n  command: [x]\n  after: [a]\n".to_owned(), 4, "wait for each other"),
-            ("nodes: 1\nservices:\n- name: a\n  command: [x]\n  stop_signal: NONE\n".to_owned(), 7, "is not a signal"),
+            ("nodes: 1\nservices:\n- name: a b\n  command: [x]\n".to_owned(), 5, "is not a valid service name"),
+            ("nodes: 1\nservices:\n- name: a\n  command: [x]\n  after: [b]\n- name: b\n  command: [x]\n  after: [a]\n".to_owned(), 4, "dependency cycle: a -> b"),
+            ("nodes: 1\nservices:\n- name: a\n  command: [x]\n  after: [a]\n".to_owned(), 4, "dependency cycle"),
+            ("nodes: 1\nservices:\n- name: a\n  command: [x]\n  stop_signal: NONE\n".to_owned(), 7, "is not a supported stop signal"),
             ("nodes: 1\nengine:\n  kind: none\n  preseed: {config: {a: b}}\n".to_owned(), 6, "there is no engine"),
-            ("nodes: 1\nengine:\n  kind: none\n  pressure: {}\n".to_owned(), 6, "engine.pressure: there is no engine"),
+            ("nodes: 1\nengine:\n  kind: none\n  pressure: {}\n".to_owned(), 6, "engine.pressure: a pressure policy cannot be used when there is no engine"),
             ("nodes: 1\nengine:\n  kind: kubernetes\n  pressure: {}\n".to_owned(), 6, "is for Incus and LXD"),
-            ("nodes: 1\nengine:\n  kind: incus\n  pressure:\n    free: 64\n".to_owned(), 7, "engine.pressure.free: 64B is too little"),
-            ("nodes: 1\nengine:\n  kind: incus\n  pressure: {free: 1GiB}\nmachine: {memory: 1GiB}\n".to_owned(), 6, "over half of a node's memory"),
+            ("nodes: 1\nengine:\n  kind: incus\n  pressure:\n    free: 64\n".to_owned(), 7, "engine.pressure.free: 64B is too small"),
+            ("nodes: 1\nengine:\n  kind: incus\n  pressure: {free: 1GiB}\nmachine: {memory: 1GiB}\n".to_owned(), 6, "more than half of a node's memory"),
             ("nodes: 1\nengine:\n  kind: incus\n  pressure:\n    moves: true\n".to_owned(), 7, "did you mean"),
             ("nodes: 1\nengine:\n  kind: incus\n  preseed:\n    storage_pools:\n    - name: x\n".to_owned(), 8, "has no driver"),
             ("nodes: 1\nengine:\n  kind: incus\n  preseed:\n    config:\n      core.htps_address: x\n".to_owned(), 8, "did you mean \"core.https_address\""),

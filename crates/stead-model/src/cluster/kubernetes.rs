@@ -1,6 +1,7 @@
-//! The section `kubernetes` of a cluster file, and each node's part in the cluster that it describes.
+//! The `kubernetes` section of a cluster file.
 //!
-//! Owns the defaults and what a cluster of Kubernetes cannot have. Does not read the files that the section names.
+//! This module applies the defaults, validates the section and derives each node's Kubernetes configuration. It does
+//! not read the manifests that the section references.
 
 use super::{
     ClusterSpec, Network, Publish, ResolvedNode,
@@ -25,7 +26,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-/// Ranges of pods' addresses, of which the first that overlaps with nothing is taken.
+/// Default pod CIDRs. For each family, the first one that does not overlap a network is used.
 const POD_CIDRS: [&str; 6] = [
     "10.244.0.0/16",
     "172.24.0.0/16",
@@ -34,7 +35,7 @@ const POD_CIDRS: [&str; 6] = [
     "fd00:172:24::/56",
     "fd00:192:168::/56",
 ];
-/// The same for Services.
+/// Default Service CIDRs, selected in the same way.
 const SERVICE_CIDRS: [&str; 6] = [
     "10.96.0.0/16",
     "172.25.0.0/16",
@@ -43,85 +44,86 @@ const SERVICE_CIDRS: [&str; 6] = [
     "fd00:172:25::/112",
     "fd00:198:18::/112",
 ];
-/// The controller manager numbers at most this many nodes: 2 to the power of it
-/// (`clusterSubnetMaxDiff` in `pkg/controller/nodeipam/ipam/cidrset`).
+/// The maximum difference between the prefix lengths of the pod CIDR and a node's share of it (`clusterSubnetMaxDiff`
+/// in `pkg/controller/nodeipam/ipam/cidrset`).
 const MOST_POD_BITS: u8 = 16;
-/// A range of Services needs its first addresses for the API and for DNS: 2 to the power of it.
+/// The minimum number of host bits in a Service CIDR. Its first addresses are used by the API and DNS.
 const LEAST_SERVICE_BITS: u8 = 4;
-/// kubeadm refuses larger ranges of Services (`MaximumBitsForServiceSubnet`).
+/// The maximum number of host bits that kubeadm accepts in a Service CIDR (`MaximumBitsForServiceSubnet`).
 const MOST_KUBEADM_SERVICE_BITS: u8 = 20;
-/// Keeps pods off control planes, as other tools do it.
+/// The standard taint that keeps pods off control plane nodes.
 const CONTROL_PLANE_TAINT: &str = "node-role.kubernetes.io/control-plane";
 
-/// Options of a Kubernetes cluster. Every key may be left out.
+/// Options for a Kubernetes cluster. All keys are optional.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(deny_unknown_fields)]
 pub struct Kubernetes {
-    /// Number of control planes, which are the first nodes: 1, 3 or 5; 1 if absent.
+    /// The number of control plane nodes: 1, 3 or 5. The first nodes of the cluster are used. Defaults to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub control_planes: Option<u32>,
-    /// Address families of pods and Services, the primary one first; if absent, those of the first network.
+    /// The IP families for pods and Services, with the primary family first. Defaults to the families of the first
+    /// network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ip_families: Vec<IpFamily>,
-    /// Ranges of pods' addresses, one of each family: each node gets a /24 or /64 of them.
+    /// The pod CIDRs, one per IP family. Each node is allocated a /24 (IPv4) or /64 (IPv6).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "Vec<String>")]
     pub pod_cidrs: Vec<IpNet>,
-    /// Ranges of Services' addresses, one of each family.
+    /// The Service CIDRs, one per IP family.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "Vec<String>")]
     pub service_cidrs: Vec<IpNet>,
-    /// Addresses of the first network for Services of type LoadBalancer. If absent, a part of it that has no nodes; empty
-    /// for none.
+    /// Address ranges within the first network for Services of type LoadBalancer. Defaults to an unused part of that
+    /// network. Use an empty list to disable load balancers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Vec<String>>")]
     pub load_balancer_cidrs: Option<Vec<IpNet>>,
-    /// Further names and addresses by which clients call the API: its certificate is valid for them.
+    /// Additional DNS names and IP addresses to include in the API server's certificate.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub api_names: Vec<String>,
-    /// Who starts the components: `direct` (the node itself) if absent, or `kubeadm`.
+    /// How the components are started: `direct` (by the node itself) or `kubeadm`. Defaults to `direct`.
     #[serde(default)]
     pub bootstrap: Bootstrap,
-    /// The pods' network: `bridge` if absent, `none`, or the manifests of a network plugin.
+    /// The pod network: `bridge`, `none`, or the manifests of a CNI plugin. Defaults to `bridge`.
     #[serde(default)]
     pub cni: Cni,
-    /// How Services are reached; `nftables` if absent.
+    /// The kube-proxy mode. Defaults to `nftables`.
     #[serde(default)]
     pub proxy: ProxyMode,
-    /// Files with manifests, or folders of them, applied when the cluster is formed; relative to the cluster file.
+    /// Manifest files or directories to apply when the cluster is created. Paths are relative to the cluster file.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub manifests: Vec<String>,
-    /// Container images that every node has from the beginning.
+    /// Container images to preload on every node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub images: Vec<ImageSource>,
-    /// Port of a container registry of the cluster's own, which the first node runs: an image that this host pushes as
-    /// `localhost:PORT/NAME` has that name on all nodes. None if absent.
+    /// The port of a cluster-local container registry, which runs on the first node. An image pushed from the host as
+    /// `localhost:PORT/NAME` is available under that name on all nodes. Disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<u16>,
-    /// Arguments and configuration of components, added to Stead's.
+    /// Additional arguments and configuration for Kubernetes components.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub components: BTreeMap<Component, ComponentOptions>,
-    /// Labels of every node.
+    /// Labels to set on every node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, Scalar>,
-    /// What single nodes have besides.
+    /// Labels and taints for individual nodes, keyed by node name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub nodes: BTreeMap<NodeName, NodeOptions>,
 }
 
-/// Labels and taints of one node.
+/// The labels and taints of one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(deny_unknown_fields)]
 pub struct NodeOptions {
-    /// Labels, in addition to those of every node.
+    /// Labels for this node, in addition to the cluster-wide labels.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, Scalar>,
-    /// Taints. If absent, a control plane has one that keeps pods off it, unless there are no workers.
+    /// Taints for this node. By default, control plane nodes are tainted with NoSchedule if the cluster has workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taints: Option<Vec<Taint>>,
 }
 
-/// A family of IP addresses.
+/// An IP address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum IpFamily {
@@ -158,21 +160,21 @@ impl fmt::Display for IpFamily {
     }
 }
 
-/// Where pods get their network from.
+/// The pod network: a built-in mode, or a CNI plugin to install.
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Cni {
-    /// From Stead, or from what the user installs later.
+    /// Use Stead's built-in network, or none if you install a plugin later.
     Network(PodNetwork),
-    /// From a network plugin that is installed with the cluster.
+    /// Install a CNI plugin when the cluster is created.
     Installed(CniManifests),
 }
 
-/// The manifests of a network plugin.
+/// The manifests of a CNI plugin.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CniManifests {
-    /// Files with manifests, or folders of them, relative to the cluster file.
+    /// Manifest files or directories. Paths are relative to the cluster file.
     pub manifests: Vec<String>,
 }
 
@@ -185,7 +187,7 @@ impl Default for Cni {
 impl<'de> Deserialize<'de> for Cni {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         UntaggedEnumVisitor::new()
-            .expecting("`bridge`, `none`, or the manifests of a network plugin")
+            .expecting("`bridge`, `none`, or the manifests of a CNI plugin")
             .string(|network| crate::text::variant(network).map(Self::Network))
             .map(|plugin| plugin.deserialize().map(Self::Installed))
             .deserialize(deserializer)
@@ -202,15 +204,15 @@ impl Cni {
 }
 
 impl Kubernetes {
-    /// Number of control planes, which are the first nodes.
+    /// Returns the number of control plane nodes, which are the first nodes of the cluster.
     pub fn control_planes(&self) -> u32 {
         self.control_planes.unwrap_or(1)
     }
-    /// Paths with manifests, in the order in which they are applied: the network plugin's first.
+    /// Returns the manifest paths in the order in which they are applied, starting with the CNI plugin's.
     pub fn manifest_paths(&self) -> impl Iterator<Item = &String> {
         self.manifests_by_key().flat_map(|(_, paths)| paths)
     }
-    /// The same, with the keys that name them.
+    /// Returns the manifest paths, grouped by the key that lists them.
     pub(super) fn manifests_by_key(&self) -> impl Iterator<Item = (&'static str, &[String])> {
         let plugin: &[String] = match &self.cni {
             Cni::Network(_) => &[],
@@ -221,17 +223,17 @@ impl Kubernetes {
 }
 
 impl ClusterSpec {
-    /// Each node's part in a Kubernetes cluster, in the order of the nodes, without manifests: what the section
-    /// `kubernetes` leaves out has its default.
+    /// Returns the Kubernetes configuration of each node, in node order, with defaults applied. Manifests are not
+    /// included.
     ///
     /// # Errors
-    /// What the cluster cannot have: the path of a key, and why.
+    /// Returns a key path and a message if the `kubernetes` section is invalid.
     pub fn kubernetes_nodes(&self) -> Result<Vec<KubernetesSpec>, (String, String)> {
         let absent = Kubernetes::default();
         let options = self.kubernetes.as_ref().unwrap_or(&absent);
         let nodes: Vec<ResolvedNode> = self.resolve().into_iter().filter(|node| node.is_member).collect();
         let Some(lan) = self.networks.first() else {
-            return fail("networks", "Kubernetes needs a network".to_owned());
+            return fail("networks", "Kubernetes requires at least one network".to_owned());
         };
         control_planes(options, nodes.len())?;
         let families = families(options, lan)?;
@@ -241,14 +243,14 @@ impl ClusterSpec {
         let api_names = self.api_names(options)?;
         images::check_all(&options.images).or_else(|(key, why)| fail(&key, why))?;
         if let Some(at) = options.manifests.iter().position(String::is_empty) {
-            return fail(&format!("manifests[{at}]"), "a path is empty".to_owned());
+            return fail(&format!("manifests[{at}]"), "the path is empty".to_owned());
         }
         let published = self.publish_registry();
         if let Some(clash) = published.and_then(|own| published_already(&self.publish, &own).cloned()) {
             return fail("registry", format!("the port is already published by {clash}"));
         }
         if options.registry == Some(0) {
-            return fail("registry", "0 is not a port".to_owned());
+            return fail("registry", "0 is not a valid port".to_owned());
         }
         let first = nodes.first().and_then(|node| node.nics.first()).zip(families.first());
         let serves =
@@ -270,7 +272,7 @@ impl ClusterSpec {
                 let all = node.nics.first()?.addresses.iter().map(IpNet::addr);
                 all.into_iter().find(|a| family.has(a))
             };
-            // What others are told would restart them at each change.
+            // Give each node only the options of components that it runs, so that unrelated changes do not restart it.
             let has = |component: Component| {
                 control_plane || matches!(component, Component::Kubelet | Component::Proxy)
             };
@@ -300,21 +302,21 @@ impl ClusterSpec {
         match specs.iter().position(|s| s.addresses.len() != families.len()) {
             Some(at) => Err((
                 format!("nodes[{at}].addresses"),
-                format!("{} needs an address of each family of its pods", nodes[at].name),
+                format!("{} needs an address in every IP family that pods use", nodes[at].name),
             )),
             None => Ok(specs),
         }
     }
 
-    /// The registry's port on this host, if the cluster has a registry.
+    /// Returns the port forward for the cluster's registry, if it has one.
     pub fn publish_registry(&self) -> Option<Publish> {
         let port = self.kubernetes.as_ref()?.registry?;
         let listen = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);
         Some(Publish { listen, node: self.node_names().into_iter().next()?, port: REGISTRY_PORT })
     }
 
-    /// Names and addresses by which clients call the API besides the nodes' own: those given, and those at which the
-    /// cluster file publishes it.
+    /// Returns the additional names for the API certificate: `api_names`, and the host addresses on which the API is
+    /// published.
     fn api_names(&self, options: &Kubernetes) -> Result<Vec<String>, Fault> {
         let domain = |name: &str| {
             let label = |l: &str| {
@@ -330,7 +332,7 @@ impl ClusterSpec {
             if name.parse::<IpAddr>().is_err() && !domain(name) {
                 return fail(
                     &format!("api_names[{at}]"),
-                    format!("{name:?} is neither a host's name nor an address"),
+                    format!("{name:?} is not a valid DNS name or IP address"),
                 );
             }
         }
@@ -341,7 +343,7 @@ impl ClusterSpec {
     }
 }
 
-/// An error about a key of the section.
+/// Returns an error for a key in the `kubernetes` section.
 fn fail<T>(key: &str, why: String) -> Result<T, Fault> {
     Err((format!("kubernetes.{key}"), why))
 }
@@ -349,15 +351,15 @@ fn fail<T>(key: &str, why: String) -> Result<T, Fault> {
 fn control_planes(options: &Kubernetes, nodes: usize) -> Result<(), Fault> {
     let count = options.control_planes();
     if ![1, 3, 5].contains(&count) {
-        let why = format!("{count} is not 1, 3 or 5: an even number survives the loss of no more of them");
+        let why = format!("{count} is not 1, 3 or 5; an even number of control planes adds no fault tolerance");
         return fail("control_planes", why);
     }
     if count as usize > nodes {
         let why = format!(
-            "{count} control planes need as many nodes, and there {}",
+            "{count} control planes require {count} nodes, but there {}",
             match nodes {
-                1 => "is 1".to_owned(),
-                n => format!("are {n}"),
+                1 => "is only 1".to_owned(),
+                n => format!("are only {n}"),
             }
         );
         return fail("control_planes", why);
@@ -370,7 +372,7 @@ fn families(options: &Kubernetes, lan: &Network) -> Result<Vec<IpFamily>, Fault>
     for (at, family) in options.ip_families.iter().enumerate() {
         let key = format!("ip_families[{at}]");
         if !has.contains(family) {
-            return fail(&key, format!("the first network, {}, has no {family}", lan.name));
+            return fail(&key, format!("the first network ({}) has no {family} prefix", lan.name));
         }
         if options.ip_families[..at].contains(family) {
             return fail(&key, format!("{family} is listed twice"));
@@ -379,14 +381,14 @@ fn families(options: &Kubernetes, lan: &Network) -> Result<Vec<IpFamily>, Fault>
     Ok(if options.ip_families.is_empty() { has } else { options.ip_families.clone() })
 }
 
-/// The ranges of a cluster; none overlaps with another, or with a network.
+/// A cluster's address ranges. They overlap neither each other nor any network.
 struct Ranges {
     pods: Vec<IpNet>,
     services: Vec<IpNet>,
     load_balancers: Vec<IpNet>,
 }
 
-/// A range in use, and whose it is.
+/// An address range that is in use, and a description of its owner.
 type Taken = (IpNet, String);
 
 impl Ranges {
@@ -402,7 +404,7 @@ impl Ranges {
             .iter()
             .flat_map(|n| prefixes_of(n).map(move |(_, prefix)| (prefix, whose(n))))
             .collect();
-        // What the file gives comes before what is chosen.
+        // Reserve the explicit ranges first, so that the defaults avoid them.
         let pods = given("pod_cidrs", &options.pod_cidrs, families, &mut taken)?;
         let services = given("service_cidrs", &options.service_cidrs, families, &mut taken)?;
         let pods = match pods.is_empty() {
@@ -420,7 +422,7 @@ impl Ranges {
     }
 }
 
-/// The ranges that the file gives under a key, in the order of the families; empty if there are none.
+/// Validates the ranges listed under `key`, and returns them in the order of `families`.
 fn given(
     key: &str,
     ranges: &[IpNet],
@@ -431,10 +433,10 @@ fn given(
         let refuse = |why: String| fail(&format!("{key}[{at}]"), why);
         let (range, family) = (range.trunc(), IpFamily::of(range));
         if !families.contains(&family) {
-            return refuse(format!("{range} is {family}, which pods and Services do not have here"));
+            return refuse(format!("{range} is {family}, which is not one of the cluster's IP families"));
         }
         if let Some(other) = ranges[..at].iter().find(|r| IpFamily::of(r) == family) {
-            return refuse(format!("{other} and {range}: there is one range of each family"));
+            return refuse(format!("{other} and {range} are in the same IP family, but only one range per family is allowed"));
         }
         if let Some(why) = unusable(range) {
             return refuse(format!("{range} {why}"));
@@ -447,13 +449,13 @@ fn given(
     let of = |family: &IpFamily| ranges.iter().find(|r| IpFamily::of(r) == *family).map(IpNet::trunc);
     match families.iter().find(|f| of(f).is_none()) {
         Some(missing) if !ranges.is_empty() => {
-            fail(key, format!("there is no range of {missing}; give one of each family, or none at all"))
+            fail(key, format!("the {missing} range is missing; list one range per IP family, or omit the key"))
         }
         _ => Ok(families.iter().filter_map(of).collect()),
     }
 }
 
-/// For each family the first candidate that overlaps with nothing.
+/// Picks the first candidate in each family that does not overlap a used range.
 fn chosen(
     key: &str,
     candidates: &[&str],
@@ -466,7 +468,7 @@ fn chosen(
             candidates.iter().filter_map(|c| c.parse::<IpNet>().ok()).filter(|c| IpFamily::of(c) == *family);
         let free = all.into_iter().find(|c| !taken.iter().any(|(r, _)| overlap(r, c)));
         let Some(free) = free else {
-            return fail(key, format!("every usual range of {family} overlaps with a network: give one"));
+            return fail(key, format!("every default {family} range overlaps with a network; set this key explicitly"));
         };
         taken.push((free, key.to_owned()));
         ranges.push(free);
@@ -474,11 +476,11 @@ fn chosen(
     Ok(ranges)
 }
 
-/// Each node gets a part of a pod range; the controller manager cuts them.
+/// Checks that the controller manager can allocate a subnet of each pod CIDR to every node.
 fn room_for_pods(options: &Kubernetes, pods: &[IpNet], nodes: usize) -> Result<(), Fault> {
     for range in pods {
         let (argument, usual) = match range {
-            // Clusters of one family have an argument of their own.
+            // Single-stack clusters use a different argument name.
             _ if pods.len() == 1 => ("node-cidr-mask-size", if range.addr().is_ipv4() { 24 } else { 64 }),
             IpNet::V4(_) => ("node-cidr-mask-size-ipv4", 24),
             IpNet::V6(_) => ("node-cidr-mask-size-ipv6", 64),
@@ -489,7 +491,7 @@ fn room_for_pods(options: &Kubernetes, pods: &[IpNet], nodes: usize) -> Result<(
                 Some(part) => part,
                 None => {
                     let key = format!("components.controller_manager.arguments.{argument}");
-                    return fail(&key, format!("{:?} is not the length of a prefix", value.0));
+                    return fail(&key, format!("{:?} is not a valid prefix length", value.0));
                 }
             },
             None => usual,
@@ -498,15 +500,15 @@ fn room_for_pods(options: &Kubernetes, pods: &[IpNet], nodes: usize) -> Result<(
         let room = bits.map_or(0, |bits| 1usize << bits.min(MOST_POD_BITS));
         if room < nodes {
             let why = match room {
-                0 => format!("{range} is too small: each node needs a /{part} of it"),
-                _ => format!("{range} has room for {room} nodes, a /{part} each, and there are {nodes}"),
+                0 => format!("{range} is too small: each node needs a /{part}"),
+                _ => format!("{range} fits only {room} nodes at a /{part} each, but the cluster has {nodes}"),
             };
             return fail("pod_cidrs", why);
         }
         if let (IpNet::V6(_), Some(bits)) = (range, bits.filter(|bits| *bits > MOST_POD_BITS)) {
             let longest = range.prefix_len() + bits - MOST_POD_BITS;
             let why =
-                format!("{range} is too large: with a /{part} for each node it is at most a /{longest}");
+                format!("{range} is too large: with a /{part} per node, the largest allowed range is a /{longest}");
             return fail("pod_cidrs", why);
         }
     }
@@ -518,21 +520,22 @@ fn room_for_services(options: &Kubernetes, services: &[IpNet]) -> Result<(), Fau
         let all = IpFamily::of(range).bits();
         let bits = all - range.prefix_len();
         if bits < LEAST_SERVICE_BITS {
-            let why = format!("{range} is too small: it is at least a /{}", all - LEAST_SERVICE_BITS);
+            let why = format!("{range} is too small: the smallest allowed range is a /{}", all - LEAST_SERVICE_BITS);
             return fail("service_cidrs", why);
         }
         if options.bootstrap == Bootstrap::Kubeadm && bits > MOST_KUBEADM_SERVICE_BITS {
             let largest = all - MOST_KUBEADM_SERVICE_BITS;
             return fail(
                 "service_cidrs",
-                format!("{range} is too large for kubeadm: it takes at most a /{largest}"),
+                format!("{range} is too large: the largest range that kubeadm allows is a /{largest}"),
             );
         }
     }
     Ok(())
 }
 
-/// Addresses for Services of type LoadBalancer: of the first network, none of them a node's, this host's, or special.
+/// Returns the LoadBalancer ranges. They lie within the first network and exclude the host, node, network and broadcast
+/// addresses.
 fn load_balancers(
     spec: &ClusterSpec,
     options: &Kubernetes,
@@ -541,7 +544,7 @@ fn load_balancers(
 ) -> Result<Vec<IpNet>, Fault> {
     let Some(lan) = spec.networks.first() else { return Ok(Vec::new()) };
     let prefixes: Vec<IpNet> = prefixes_of(lan).map(|(_, prefix)| prefix).collect();
-    let host = lan.host_addresses().into_iter().map(|a| (a.addr(), "this host's address".to_owned()));
+    let host = lan.host_addresses().into_iter().map(|a| (a.addr(), "the host's address".to_owned()));
     let of_nodes = nodes.iter().filter_map(|n| Some((&n.name, n.nics.first()?)));
     let of_nodes = of_nodes.flat_map(|(name, nic)| {
         nic.addresses.iter().map(move |a| (a.addr(), format!("the address of {name}")))
@@ -549,7 +552,7 @@ fn load_balancers(
     let special = prefixes.iter().flat_map(|prefix| {
         let broadcast =
             prefix.addr().is_ipv4().then(|| (prefix.broadcast(), "the broadcast address".to_owned()));
-        [(prefix.network(), "the network's own address".to_owned())].into_iter().chain(broadcast)
+        [(prefix.network(), "the network address".to_owned())].into_iter().chain(broadcast)
     });
     let used: Vec<(IpAddr, String)> = host.chain(of_nodes).chain(special).collect();
     let clash = |range: &IpNet| used.iter().find(|(address, _)| range.contains(address));
@@ -564,11 +567,11 @@ fn load_balancers(
     for (at, range) in given.iter().map(IpNet::trunc).enumerate() {
         let refuse = |why: String| fail(&format!("load_balancer_cidrs[{at}]"), format!("{range} {why}"));
         if !families.contains(&IpFamily::of(&range)) {
-            return refuse(format!("is {}, which Services do not have here", IpFamily::of(&range)));
+            return refuse(format!("is {}, which is not one of the cluster's IP families", IpFamily::of(&range)));
         }
         if !prefixes.iter().any(|p| p.contains(&range)) {
             let all: Vec<String> = prefixes.iter().map(IpNet::to_string).collect();
-            return refuse(format!("is not a part of {}, the first network's", all.join(" or ")));
+            return refuse(format!("is outside the first network ({})", all.join(" or ")));
         }
         if let Some((address, whose)) = clash(&range) {
             return refuse(format!("contains {address}, {whose}"));
@@ -581,8 +584,11 @@ fn load_balancers(
     Ok(ranges)
 }
 
-/// Parts of a network that are usually free. IPv4: the last part but one of each size, an eighth of the network or a /24
-/// first, so that the last part and the lower half are left to leases and nodes. IPv6: above leases and nodes.
+/// Returns subnets of a network that are usually unused, in order of preference.
+///
+/// For IPv4, these are the second-to-last subnets of each size, starting with an eighth of the network or a /24. This
+/// leaves the lower half and the last subnet for nodes and DHCP leases. For IPv6, they lie above the node and lease
+/// addresses.
 fn candidates(prefix: IpNet) -> Vec<IpNet> {
     match prefix {
         IpNet::V4(net) => {
@@ -600,8 +606,8 @@ fn candidates(prefix: IpNet) -> Vec<IpNet> {
     }
 }
 
-/// Arguments that Stead gives components and that cannot have another value, each with the key that changes it, if there is
-/// one. A `*` at the end stands for any end.
+/// Returns the arguments that Stead manages and that users cannot override, each with the cluster file key that
+/// controls it, if any. A trailing `*` matches any suffix.
 fn own_arguments(component: Component) -> &'static [(&'static str, Option<&'static str>)] {
     match component {
         Component::Etcd => &[
@@ -666,7 +672,7 @@ fn own_arguments(component: Component) -> &'static [(&'static str, Option<&'stat
     }
 }
 
-/// The same for keys of configuration documents; `None` for a component that has none.
+/// Returns the configuration keys that Stead manages, or `None` if the component has no configuration file.
 fn own_configuration(component: Component) -> Option<&'static [(&'static str, Option<&'static str>)]> {
     match component {
         Component::Kubelet => Some(&[
@@ -698,9 +704,9 @@ fn components(options: &Kubernetes) -> Result<(), Fault> {
             };
             let (_, instead) = list.iter().find(|(pattern, _)| is(pattern))?;
             Some(match instead {
-                Some(key) => format!("Stead sets {name:?} by the key kubernetes.{key}"),
+                Some(key) => format!("{name:?} is managed by Stead; set kubernetes.{key} instead"),
                 None => {
-                    format!("Stead sets {name:?} itself, and the cluster would not work with another value")
+                    format!("{name:?} is managed by Stead and cannot be overridden")
                 }
             })
         };
@@ -710,7 +716,7 @@ fn components(options: &Kubernetes) -> Result<(), Fault> {
             if !plain || name.is_empty() || name.starts_with('-') {
                 return fail(
                     &key,
-                    format!("{name:?} is not the name of an argument; write it without \"--\""),
+                    format!("{name:?} is not a valid argument name; write it without the leading \"--\""),
                 );
             }
             if let Some(why) = own(own_arguments(*component), name) {
@@ -720,13 +726,13 @@ fn components(options: &Kubernetes) -> Result<(), Fault> {
         let key = format!("components.{component}.configuration");
         match (&extra.configuration, own_configuration(*component)) {
             (serde_json::Value::Null, _) => {}
-            (_, None) => return fail(&key, "only kubelet and proxy have one; use \"arguments\"".to_owned()),
+            (_, None) => return fail(&key, "only kubelet and proxy have a configuration file; use `arguments` instead".to_owned()),
             (serde_json::Value::Object(keys), Some(list)) => {
                 if let Some((name, why)) = keys.keys().find_map(|name| Some((name, own(list, name)?))) {
                     return fail(&format!("{key}.{name}"), why);
                 }
             }
-            _ => return fail(&key, "is not a map".to_owned()),
+            _ => return fail(&key, "expected a mapping".to_owned()),
         }
     }
     Ok(())
@@ -737,11 +743,11 @@ fn labels(spec: &ClusterSpec, options: &Kubernetes) -> Result<(), Fault> {
         for (key, value) in labels {
             let refuse = |why: String| fail(&format!("{path}labels.{key}"), why);
             if !is_qualified_name(key) {
-                return refuse(format!("{key:?} is not the key of a label: NAME or DOMAIN/NAME"));
+                return refuse(format!("{key:?} is not a valid label key; expected NAME or DOMAIN/NAME"));
             }
             if !is_label_value(&value.0) {
                 return refuse(format!(
-                    "{:?} is not the value of a label: up to 63 letters, digits, -, _ and .",
+                    "{:?} is not a valid label value; use up to 63 letters, digits, '-', '_' and '.'",
                     value.0
                 ));
             }
@@ -758,7 +764,7 @@ fn labels(spec: &ClusterSpec, options: &Kubernetes) -> Result<(), Fault> {
         for (at, taint) in own.taints.iter().flatten().enumerate() {
             let same = |other: &&Taint| other.key == taint.key && other.effect == taint.effect;
             if let Some(other) = own.taints.iter().flatten().take(at).find(same) {
-                let why = format!("{other} and {taint}: a node has one taint of a key and effect");
+                let why = format!("taints {other} and {taint} have the same key and effect");
                 return fail(&format!("nodes.{node}.taints[{at}]"), why);
             }
         }
@@ -798,7 +804,7 @@ mod tests {
         assert_eq!(texts(&one.load_balancer_cidrs), ["10.88.0.192/27", "fd88::2:0/112"]);
         assert_eq!(one.taints, ["node-role.kubernetes.io/control-plane:NoSchedule".parse().unwrap()]);
         assert!(all[1].taints.is_empty() && nodes("nodes: 1\n")[0].taints.is_empty());
-        // An image that has the engine says the same.
+        // The result is the same if the engine comes from the image.
         let by_image = ClusterSpec::from_yaml("c", "name: demo\nimage: x\nnodes: 3\n").unwrap();
         assert_eq!(by_image.kubernetes_nodes().unwrap(), all);
     }
@@ -814,7 +820,7 @@ mod tests {
         assert_eq!(texts(&all[0].load_balancer_cidrs), ["10.0.0.8/30"]);
         let all = nodes("nodes: 2\nnetworks: [{name: lan, ipv6: 'fd00:10:244::/64'}]\n");
         assert_eq!(texts(&all[0].pod_cidrs), ["fd00:172:24::/56"]);
-        // The primary family comes first everywhere.
+        // The primary family is listed first.
         let all = nodes(
             "nodes: 2\nkubernetes: {ip_families: [ipv6, ipv4], pod_cidrs: [10.1.0.0/16, 'fd01::/48']}\n",
         );
@@ -849,22 +855,22 @@ mod tests {
         assert!(registry.address.ip() == all[0].addresses[0] && nodes("nodes: 1\n")[0].registry.is_none());
     }
 
-    /// File, line and key of what a cluster cannot have.
+    /// Checks the line number and message of each validation error.
     #[test]
     fn what_a_cluster_cannot_have_is_refused_with_its_line() {
         let section = |text: &str| format!("nodes: 3\nkubernetes:\n  {}\n", text.replace('\n', "\n  "));
         for (yaml, line, says) in [
             (section("control_planes: 2"), 6, "kubernetes.control_planes: 2 is not 1, 3 or 5"),
-            (section("control_planes: 5"), 6, "5 control planes need as many nodes, and there are 3"),
+            (section("control_planes: 5"), 6, "5 control planes require 5 nodes, but there are only 3"),
             (section("ip_families: [ipv4, ipv4]"), 6, "ipv4 is listed twice"),
             (section("ip_families: [ipv5]"), 6, "did you mean \"ipv"),
             (
                 "nodes: 1\nnetworks: [{name: a, ipv4: 10.0.0.0/24}]\nkubernetes:\n  ip_families: [ipv6]\n"
                     .to_owned(),
                 7,
-                "the first network, a, has no ipv6",
+                "the first network (a) has no ipv6",
             ),
-            (section("pod_cidrs: [10.244.0.0/16]"), 6, "there is no range of ipv6"),
+            (section("pod_cidrs: [10.244.0.0/16]"), 6, "the ipv6 range is missing"),
             (
                 section("ip_families: [ipv4]\npod_cidrs:\n- 10.88.0.0/16"),
                 8,
@@ -873,7 +879,7 @@ mod tests {
             (
                 section("ip_families: [ipv4]\npod_cidrs: ['fd01::/56']"),
                 7,
-                "is ipv6, which pods and Services do not have",
+                "is ipv6, which is not one of the cluster's IP families",
             ),
             (
                 section("ip_families: [ipv4]\npod_cidrs: [10.1.0.0/16]\nservice_cidrs: [10.1.2.0/24]"),
@@ -883,7 +889,7 @@ mod tests {
             (
                 section("ip_families: [ipv4]\npod_cidrs: [10.1.0.0/23]"),
                 7,
-                "room for 2 nodes, a /24 each, and there are 3",
+                "fits only 2 nodes at a /24 each, but the cluster has 3",
             ),
             (
                 section("ip_families: [ipv4]\npod_cidrs: [10.1.0.0/25]"),
@@ -891,15 +897,15 @@ mod tests {
                 "is too small: each node needs a /24",
             ),
             (section("ip_families: [ipv4]\npod_cidrs: [127.0.0.0/16]"), 7, "is loopback"),
-            (section("ip_families: [ipv6]\npod_cidrs: ['fd01::/40']"), 7, "it is at most a /48"),
-            (section("ip_families: [ipv4]\nservice_cidrs: [10.1.0.0/29]"), 7, "it is at least a /28"),
+            (section("ip_families: [ipv6]\npod_cidrs: ['fd01::/40']"), 7, "the largest allowed range is a /48"),
+            (section("ip_families: [ipv4]\nservice_cidrs: [10.1.0.0/29]"), 7, "the smallest allowed range is a /28"),
             (
                 section("ip_families: [ipv4]\nservice_cidrs: [11.0.0.0/8]\nbootstrap: kubeadm"),
                 7,
-                "it takes at most a /12",
+                "the largest range that kubeadm allows is a /12",
             ),
-            (section("load_balancer_cidrs: [10.89.0.0/24]"), 6, "is not a part of 10.88.0.0/24 or fd88::/64"),
-            (section("load_balancer_cidrs: [10.88.0.0/28]"), 6, "contains 10.88.0.1, this host's address"),
+            (section("load_balancer_cidrs: [10.89.0.0/24]"), 6, "is outside the first network (10.88.0.0/24 or fd88::/64)"),
+            (section("load_balancer_cidrs: [10.88.0.0/28]"), 6, "contains 10.88.0.1, the host's address"),
             (section("load_balancer_cidrs: [10.88.0.4/30]"), 6, "contains 10.88.0.4, the address of node3"),
             (
                 section("load_balancer_cidrs: [10.88.0.240/28]"),
@@ -911,12 +917,12 @@ mod tests {
                 6,
                 "overlaps with 10.88.0.64/28",
             ),
-            (section("api_names: ['a b']"), 6, "neither a host's name nor an address"),
+            (section("api_names: ['a b']"), 6, "not a valid DNS name or IP address"),
             (section("bootstrap: direkt"), 6, "did you mean \"direct\"?"),
             (section("cni: calico"), 6, "calico"),
             (section("proxy: nftable"), 6, "did you mean \"nftables\"?"),
-            (section("manifests: ['']"), 6, "a path is empty"),
-            (section("registry: 0"), 6, "0 is not a port"),
+            (section("manifests: ['']"), 6, "the path is empty"),
+            (section("registry: 0"), 6, "0 is not a valid port"),
             (
                 "nodes: 1\npublish: ['0.0.0.0:5000:node1:80']\nkubernetes:\n  registry: 5000\n".to_owned(),
                 7,
@@ -925,39 +931,39 @@ mod tests {
             (
                 section("components:\n  kubelet:\n    arguments:\n      v: 2\n      node-ip: 1"),
                 10,
-                "Stead sets \"node-ip\" itself",
+                "\"node-ip\" is managed by Stead",
             ),
-            (section("components:\n  kubelet:\n    arguments:\n      --v: 2"), 9, "write it without \"--\""),
+            (section("components:\n  kubelet:\n    arguments:\n      --v: 2"), 9, "write it without the leading \"--\""),
             (
                 section("components:\n  etcd:\n    arguments:\n      initial-cluster: x"),
                 9,
-                "Stead sets \"initial-cluster\" itself",
+                "\"initial-cluster\" is managed by Stead",
             ),
             (
                 section("components:\n  apiserver:\n    arguments:\n      service-cluster-ip-range: x"),
                 9,
-                "by the key kubernetes.service_cidrs",
+                "set kubernetes.service_cidrs instead",
             ),
             (
                 section("components:\n  apiserver:\n    configuration: {a: b}"),
                 8,
-                "only kubelet and proxy have one",
+                "only kubelet and proxy have a configuration file",
             ),
-            (section("components:\n  kubelet:\n    configuration: [a]"), 8, "is not a map"),
+            (section("components:\n  kubelet:\n    configuration: [a]"), 8, "expected a mapping"),
             (
                 section("components:\n  proxy:\n    configuration:\n      mode: ipvs"),
                 9,
-                "by the key kubernetes.proxy",
+                "set kubernetes.proxy instead",
             ),
             (section("components:\n  kubelt: {}"), 7, "did you mean \"kubelet\"?"),
-            (section("labels:\n  a b: c"), 7, "is not the key of a label"),
-            (section("labels:\n  a: b c"), 7, "is not the value of a label"),
+            (section("labels:\n  a b: c"), 7, "is not a valid label key"),
+            (section("labels:\n  a: b c"), 7, "is not a valid label value"),
             (section("nodes:\n  node4: {}"), 7, "node4 is not a node of this cluster"),
             (section("nodes:\n  node1:\n    taints: [a]"), 8, "is not a taint"),
             (
                 section("nodes:\n  node1:\n    taints:\n    - a=b:NoSchedule\n    - a=c:NoSchedule"),
                 10,
-                "one taint of a key and effect",
+                "have the same key and effect",
             ),
         ] {
             let said = read(&yaml).expect_err(&yaml);
@@ -965,11 +971,11 @@ mod tests {
         }
         let other = "name: demo\nimage: x\nnodes: 1\nengine: incus\nkubernetes: {}\n";
         let said = ClusterSpec::from_yaml("c.yaml", other).unwrap_err().to_string();
-        assert_eq!(said, "c.yaml:5: kubernetes: has the options of that engine, and this cluster's is incus");
+        assert_eq!(said, "c.yaml:5: kubernetes: this section requires `engine: kubernetes`, but the cluster's engine is incus");
     }
 
     proptest! {
-        /// Whatever the LAN and the number of nodes, what is chosen overlaps with nothing.
+        /// The default ranges never overlap anything, for any network and node count.
         #[test]
         fn what_is_chosen_is_free(address: u32, length in 8u8..=24, nodes in 1u32..=200) {
             let lan = Ipv4Net::new(address.into(), length).unwrap().trunc();

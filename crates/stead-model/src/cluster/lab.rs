@@ -1,6 +1,7 @@
-//! Keys of the cluster file that describe a topology: roles, links, routes, faults, names and rules for addresses.
+//! The cluster file keys that describe a network topology: roles, links, routes, faults, naming and address templates.
 //!
-//! [`settle`] turns links and rules into networks with prefixes when a file is read. Later code knows only networks.
+//! When a file is parsed, [`normalize`] converts links and address templates into networks with prefixes. Later code
+//! deals only with networks.
 
 use super::{ClusterSpec, MachineDefaults, Network, check::Fault};
 use crate::{
@@ -14,40 +15,39 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_untagged::UntaggedEnumVisitor;
 use std::borrow::Cow;
 
-/// Role of nodes without a role of their own.
+/// The default role.
 pub const NODE: &str = "node";
-/// Role of nodes that forward packets.
+/// The role of nodes that forward packets.
 pub const ROUTER: &str = "router";
-/// Role of nodes that stand for clients outside the cluster.
+/// The role of nodes that act as clients outside the cluster.
 pub const TESTER: &str = "tester";
 
-/// Number of this host on xcluster's networks.
+/// The host's address number on xcluster networks.
 const XCLUSTER_HOST: u32 = 250;
-/// xcluster's rules for addresses: a node has the same number in both families.
+/// xcluster's address templates, which give a node the same number in both families.
 const XCLUSTER_ADDRESSES: [&str; 2] = ["192.168.{net}.{index}/24", "fd00::192.168.{net}.{index}/120"];
-/// Longest name of a network, in bytes. The kernel's links are named after it, with a prefix, in 15 bytes.
+/// Maximum length of a network name, in bytes. Interface names add a prefix to it and are limited to 15 bytes.
 pub(super) const MAX_NETWORK_NAME: usize = 10;
 
-/// How nodes are called and numbered.
+/// The scheme for naming and numbering nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum Naming {
-    /// By role: `node1`, `router1`.
+    /// Name nodes after their role, such as `node1` and `router1`.
     #[default]
     Plain,
-    /// As xcluster does: `vm-001` has number 1 and the address `192.168.<net>.1`; routers begin at 201, testers at 221; this host
-    /// is 250.
+    /// Follow xcluster: `vm-001` has number 1 and the address `192.168.<net>.1`. Routers start at 201, testers start at
+    /// 221, and the host is 250.
     Xcluster,
 }
 
 impl Naming {
-    /// Whether this is the default.
     pub fn is_plain(&self) -> bool {
         *self == Self::Plain
     }
 }
 
-/// Numbers of nodes by role, in the file's order.
+/// The number of nodes in each role, in file order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoleCounts(pub Vec<(NodeName, u32)>);
 
@@ -63,96 +63,98 @@ impl JsonSchema for RoleCounts {
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
         schemars::json_schema!({
             "type": "object", "additionalProperties": { "type": "integer", "minimum": 0 },
-            "description": "numbers of nodes by role: {node: 4, router: 2}"
+            "description": "The number of nodes in each role, such as {node: 4, router: 2}."
         })
     }
 }
 
-/// Settings that all nodes of a role share. The roles `node`, `router` and `tester` exist without an entry in the file.
+/// Settings shared by all nodes of a role. The roles `node`, `router` and `tester` are predefined.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(deny_unknown_fields)]
 pub struct Role {
-    /// Image that its nodes boot instead of the cluster's; only for nodes outside the engine's cluster.
+    /// An image to boot instead of the cluster's image. Valid only for roles that do not join the engine's cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageName>,
-    /// Overrides of the cluster's `machine`, key by key.
+    /// Overrides individual keys of the cluster's `machine` section.
     #[serde(default)]
     pub machine: MachineDefaults,
-    /// Overlays, in addition to the cluster's.
+    /// Overlays for this role, in addition to the cluster's overlays.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overlays: Vec<OverlaySource>,
-    /// Whether its nodes forward packets; if absent, only routers do.
+    /// Whether the nodes forward IP packets. Defaults to true for `router` and false for other roles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forwards: Option<bool>,
-    /// Whether its nodes are members of the engine's cluster; if absent, all but routers and testers are.
+    /// Whether the nodes join the engine's cluster. Defaults to false for `router` and `tester`, and true for other
+    /// roles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<bool>,
-    /// Number of its first node. Addresses end with a node's number. If absent, 201 for routers, 221 for testers, and the next free
-    /// twenty for others.
+    /// The number of the role's first node. A node's number is the host part of its addresses. Defaults to 201 for
+    /// `router`, 221 for `tester`, and the next free block of 20 for other roles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first: Option<u32>,
-    /// Routes of its nodes. They replace computed routes to the same destination.
+    /// Static routes for the role's nodes. They override computed routes to the same destination.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteRule>,
 }
 
 impl Role {
-    /// Whether nodes of this role are members of the engine's cluster. `name` is the role's.
+    /// Returns whether nodes of the role `name` join the engine's cluster.
     pub(super) fn is_member(&self, name: &NodeName) -> bool {
         self.engine.unwrap_or(![ROUTER, TESTER].contains(&name.as_str()))
     }
 }
 
-/// A route of a node.
+/// A static route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RouteRule {
-    /// Destination: a network's name, a prefix, or `default`.
+    /// The destination: a network name, a CIDR prefix or `default`.
     pub to: String,
-    /// Next hop: a node, a role, `NODE:NETWORK` or an address. Connections are divided among the entries of a list.
+    /// The next hop: a node, a role, `NODE:NETWORK` or an IP address. With a list, connections are balanced across the
+    /// entries (ECMP).
     #[serde(deserialize_with = "one_or_more")]
     #[schemars(schema_with = "one_or_more_schema")]
     pub via: Vec<String>,
 }
 
-/// A link between two nodes: `[left, right]`, or an object with options.
+/// A point-to-point link: `[left, right]`, or a mapping with `between` and options.
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum LinkRule {
-    /// The two nodes.
+    /// The two nodes to connect.
     Between(Vec<NodeName>),
-    /// With options.
+    /// A link with options.
     Full(LinkOptions),
 }
 
 impl<'de> Deserialize<'de> for LinkRule {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         UntaggedEnumVisitor::new()
-            .expecting("two nodes, or two nodes with options")
+            .expecting("a list of two nodes, or a mapping with `between` and options")
             .seq(|list| list.deserialize().map(Self::Between))
             .map(|options| options.deserialize().map(Self::Full))
             .deserialize(deserializer)
     }
 }
 
-/// Options of a link.
+/// A point-to-point link and its options.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LinkOptions {
-    /// The two nodes.
+    /// The two nodes to connect.
     pub between: Vec<NodeName>,
-    /// Its name; if absent, `LEFT-RIGHT`, or `link<number>` if that is too long.
+    /// The link's name. Defaults to `LEFT-RIGHT`, or to `link<number>` if that is too long.
     #[serde(default)]
     pub name: Option<String>,
-    /// IPv4 prefix; if absent, that of the file's rule.
+    /// The IPv4 prefix. Defaults to one from the `addresses` template.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub ipv4: Option<Ipv4Net>,
-    /// IPv6 prefix; if absent, that of the file's rule.
+    /// The IPv6 prefix. Defaults to one from the `addresses` template.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     pub ipv6: Option<Ipv6Net>,
-    /// MTU in bytes; 1500 if absent.
+    /// The MTU in bytes. Defaults to 1500.
     #[serde(default)]
     pub mtu: Option<u16>,
 }
@@ -168,62 +170,62 @@ impl LinkRule {
     }
 }
 
-/// How a bond uses its links.
+/// How a bond distributes traffic across its links.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(rename_all = "kebab-case")]
 pub enum BondMode {
-    /// One link at a time; another one when it fails.
+    /// Use one link, and fail over to another when it goes down.
     #[default]
     ActiveBackup,
-    /// Each packet takes the next link.
+    /// Send packets over the links in round-robin order.
     BalanceRr,
-    /// Each connection keeps to one link.
+    /// Assign each connection to one link by hashing.
     BalanceXor,
 }
 
-/// Faults of a link, and when they begin and end.
+/// Network faults to inject on a link, with their schedule.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FaultRule {
-    /// A link's name, or a node and its interface or network: `node1:eth1`, `node1:lan`.
+    /// The affected link: a link name, or a node with an interface or network, such as `node1:eth1` or `node1:lan`.
     pub link: String,
-    /// Beginning, counted from when the cluster is up; at once if absent.
+    /// When the faults start, relative to the moment the cluster is up. Defaults to immediately.
     #[serde(default)]
     pub at: Time,
-    /// Duration; until `stead net heal` if absent.
+    /// How long the faults last. By default, they last until `stead net heal` is run.
     #[serde(default, rename = "for", skip_serializing_if = "Option::is_none")]
     pub lasts: Option<Time>,
-    /// Period: the faults begin again this long after each beginning.
+    /// Repeat the faults with this period, measured from one start to the next.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<Time>,
-    /// Only frames that the link's first node sends are affected.
+    /// Affect only the frames sent by the link's first node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_way: bool,
-    /// Delay of each frame.
+    /// The delay added to each frame.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delay: Option<Time>,
-    /// Greatest deviation of a frame's delay, up or down.
+    /// The maximum random variation of the delay, in either direction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jitter: Option<Time>,
-    /// Share of frames that are lost.
+    /// The percentage of frames to drop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<Share>,
-    /// Share of frames that arrive twice.
+    /// The percentage of frames to duplicate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub duplicate: Option<Share>,
-    /// Share of frames that arrive after later ones.
+    /// The percentage of frames to deliver out of order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reorder: Option<Share>,
-    /// Bandwidth of the link in bits a second.
+    /// The bandwidth limit, in bits per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<Bitrate>,
-    /// No frame arrives.
+    /// Drop all frames.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub down: bool,
 }
 
 impl FaultRule {
-    /// The faults, without their times.
+    /// Returns the faults without their schedule.
     pub fn faults(&self) -> Faults {
         let time = |time: Option<Time>| time.map_or(0, |t| t.0);
         let share = |share: Option<Share>| share.map_or(0.0, |s| s.0);
@@ -239,10 +241,10 @@ impl FaultRule {
     }
 }
 
-/// Reads a text, or a list of them.
+/// Deserializes a string or a list of strings.
 pub(super) fn one_or_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     UntaggedEnumVisitor::new()
-        .expecting("a name, or a list of names")
+        .expecting("a name or a list of names")
         .string(|one| Ok(vec![one.to_owned()]))
         .seq(|list| list.deserialize())
         .deserialize(deserializer)
@@ -254,9 +256,9 @@ pub(super) fn one_or_more_schema(_: &mut schemars::SchemaGenerator) -> schemars:
     })
 }
 
-/// Turns links into networks, and gives networks without prefixes those of the file's rules. The error is (key, message).
+/// Converts links into networks, and applies the address templates to networks that have no prefix.
 pub(super) fn settle(spec: &mut ClusterSpec) -> Result<(), Fault> {
-    // Checks the rules even if no network needs them.
+    // Validate the templates even if no network uses them.
     prefixes(&spec.addresses, 0)?;
     let numbered = spec.naming == Naming::Xcluster;
     if spec.networks.is_empty() {
@@ -285,7 +287,7 @@ pub(super) fn settle(spec: &mut ClusterSpec) -> Result<(), Fault> {
         let (ipv4, ipv6) = prefixes(&spec.addresses, net)?;
         let network = &mut spec.networks[net];
         (network.ipv4, network.ipv6) = (ipv4, ipv6);
-        // Routers are advertised for /64 only (RFC 4862).
+        // SLAAC requires a /64 (RFC 4862).
         network.dhcp &= ipv6.is_none_or(|prefix| prefix.prefix_len() == 64);
     }
     if numbered {
@@ -294,7 +296,7 @@ pub(super) fn settle(spec: &mut ClusterSpec) -> Result<(), Fault> {
     Ok(())
 }
 
-/// The networks of xcluster's default setup: maintenance, cluster, outside.
+/// Returns xcluster's default networks: maintenance, cluster and external.
 fn xcluster_networks() -> Vec<Network> {
     let on = |roles: &[&str]| -> Option<Vec<NodeName>> {
         Some(roles.iter().filter_map(|role| role.parse().ok()).collect())
@@ -309,7 +311,7 @@ fn xcluster_networks() -> Vec<Network> {
 fn network_of(spec: &ClusterSpec, at: usize, link: LinkOptions) -> Result<Network, Fault> {
     let [left, right] = &link.between[..] else {
         let count = link.between.len();
-        return Err((format!("links[{at}]"), format!("a link is between two nodes, not {count}")));
+        return Err((format!("links[{at}]"), format!("a link must connect exactly two nodes, not {count}")));
     };
     let names = spec.node_names();
     if let Some(unknown) = link.between.iter().find(|end| !names.contains(end)) {
@@ -325,11 +327,12 @@ fn network_of(spec: &ClusterSpec, at: usize, link: LinkOptions) -> Result<Networ
     if spec.networks.iter().any(|network| network.name == name) {
         return Err((
             format!("links[{at}]"),
-            format!("another link or network is called {name}: give it a `name`"),
+            format!("a link or network named {name} already exists; set a different `name`"),
         ));
     }
     if link.ipv4.is_none() && link.ipv6.is_none() && spec.addresses.is_empty() {
-        let why = "has no addresses: give it `ipv4` or `ipv6`, or the file a rule for all, as `addresses: [10.1.{net}.{index}/24]`";
+        let why = "has no addresses; set `ipv4` or `ipv6` on the link, or add a template such as `addresses: \
+         [10.1.{net}.{index}/24]`";
         return Err((format!("links[{at}]"), format!("{name} {why}")));
     }
     Ok(Network {
@@ -343,25 +346,25 @@ fn network_of(spec: &ClusterSpec, at: usize, link: LinkOptions) -> Result<Networ
     })
 }
 
-/// The prefixes that the rules give a network.
+/// Returns the prefixes that the address templates produce for network number `net`.
 fn prefixes(rules: &[String], net: usize) -> Result<(Option<Ipv4Net>, Option<Ipv6Net>), Fault> {
     let (mut ipv4, mut ipv6) = (None, None);
     for (at, rule) in rules.iter().enumerate() {
         let fail = |why: &str| Err((format!("addresses[{at}]"), format!("{rule:?} {why}")));
         let Some((pattern, length)) = rule.split_once('/') else {
-            return fail("has no prefix length: write 192.168.{net}.{index}/24");
+            return fail("has no prefix length; expected a template such as 192.168.{net}.{index}/24");
         };
         let Some(network) = pattern.strip_suffix("{index}").filter(|rest| rest.contains("{net}")) else {
-            return fail("does not have {net} in it and {index} at its end, as 192.168.{net}.{index}/24");
+            return fail("must contain {net} and end in {index} before the prefix length, as in 192.168.{net}.{index}/24");
         };
         let prefix = format!("{}0/{length}", network.replace("{net}", &net.to_string()));
         let is_twice = match prefix.parse() {
             Ok(IpNet::V4(prefix)) => ipv4.replace(prefix.trunc()).is_some(),
             Ok(IpNet::V6(prefix)) => ipv6.replace(prefix.trunc()).is_some(),
-            Err(_) => return fail(&format!("gives network {net} no prefix: {prefix} is none")),
+            Err(_) => return fail(&format!("produces the invalid prefix {prefix} for network {net}")),
         };
         if is_twice {
-            return fail("is the second rule of its family");
+            return fail("is a second template for the same address family");
         }
     }
     Ok((ipv4, ipv6))

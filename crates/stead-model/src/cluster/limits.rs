@@ -1,20 +1,20 @@
-//! Limits on the size of a cluster file. They are checked first, and bound the time and memory of all later checks.
+//! Size limits for cluster files, as listed in docs/limits.md.
 //!
-//! docs/limits.md lists them.
+//! They are checked first, to bound the time and memory that later checks use.
 
 use super::{ClusterSpec, MAX_NODES, Nodes, RouteRule, check::Fault};
 use crate::text::{MAX_ENTRIES, check_count};
 use serde::Serialize;
 
-/// Limit on `publish` and on `faults`.
+/// Maximum number of entries in `publish` and in `faults`.
 const MAX_RULES: usize = 4096;
-/// Limit on the networks under one bond.
+/// Maximum number of networks in one bond.
 const MAX_BOND_LINKS: usize = 64;
-/// Limit on the interfaces of all nodes together, and on the next hops of their `routes`: 20 for each of [`MAX_NODES`].
+/// Maximum total number of interfaces, and of next hops in `routes`. This allows 20 for each of [`MAX_NODES`] nodes.
 const MAX_TOTAL: usize = 20_000;
-/// Limit on the `machine` and `overlays` settings that nodes inherit, times the number of nodes, in bytes.
+/// Maximum size of the inherited `machine` and `overlays` settings, summed over all nodes, in bytes.
 const MAX_INHERITED_BYTES: usize = 16 << 20;
-/// Limit on the next hops that are compared to compute routes. A ring of [`MAX_NODES`] routers needs 4 million.
+/// Maximum number of next hops to compare when computing routes. A ring of [`MAX_NODES`] routers needs 4 million.
 const MAX_ROUTE_CANDIDATES: usize = 8_000_000;
 
 /// Checks the length of each list.
@@ -30,7 +30,7 @@ pub(super) fn lists(spec: &ClusterSpec) -> Result<(), Fault> {
         Nodes::List(nodes) if nodes.len() > MAX_NODES as usize => {
             return Err((
                 "nodes".into(),
-                format!("{} entries are not between 1 and {MAX_NODES}", nodes.len()),
+                format!("the list has {} nodes, but must have between 1 and {MAX_NODES}", nodes.len()),
             ));
         }
         Nodes::List(_) => {}
@@ -56,7 +56,7 @@ pub(super) fn lists(spec: &ClusterSpec) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Checks what grows with the number of nodes. Links must have become networks.
+/// Checks the totals that grow with the number of nodes. Links must already have been converted to networks.
 pub(super) fn totals(spec: &ClusterSpec) -> Result<(), Fault> {
     let nodes = spec.names_and_roles();
     let role_bytes = spec.roles.values().map(|role| bytes(&(&role.machine, &role.overlays))).max();
@@ -79,7 +79,7 @@ pub(super) fn totals(spec: &ClusterSpec) -> Result<(), Fault> {
         let attached: Vec<_> = nodes.iter().filter(|(name, role)| network.has(name, role)).collect();
         interfaces += attached.len();
         check_count("networks", "interfaces", interfaces, MAX_TOTAL)?;
-        // Nothing is routed over the first network.
+        // The first network is never used for routing.
         if i > 0 {
             neighbours += attached.len() * attached.iter().filter(|(_, role)| spec.forwards(role)).count();
             destinations += usize::from(attached.len() < nodes.len());

@@ -1,4 +1,4 @@
-//! Resolves the nodes of a cluster file: defaults, numbers and addresses applied.
+//! Expands a cluster file into individual nodes, applying defaults and assigning numbers and addresses.
 
 use super::{
     Backend, BackendChoice, BondMode, COMPUTED_MACS, ClusterSpec, Disk, MAX_NODES, MachineDefaults, Naming,
@@ -14,40 +14,35 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// Number of this host on networks that set no other.
+/// The host's default address number on a network.
 const HOST: u32 = 1;
-/// Number of the first node.
+/// The address number of the first node.
 const FIRST: u32 = 2;
-/// Number of the first router, and of the first tester.
+/// The address numbers of the first router and the first tester.
 const FIRST_ROUTER: u32 = 201;
 const FIRST_TESTER: u32 = 221;
-/// Numbers are given to roles in steps of this many.
+/// Each role is assigned numbers in blocks of this size.
 const ROLE_NUMBERS: u32 = 20;
 
-/// A node with defaults and overrides applied.
+/// A node with all defaults and overrides applied.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ResolvedNode {
-    /// Its name.
     pub name: NodeName,
-    /// Position in the cluster, from 0.
+    /// The node's zero-based position in the cluster.
     pub index: u32,
-    /// Its number on every network; its addresses derive from it.
+    /// The host part of the node's address on every network.
     pub number: u32,
-    /// Its role.
     pub role: NodeName,
-    /// Whether it forwards packets.
+    /// Whether the node forwards IP packets.
     pub forwards: bool,
-    /// Whether it is a member of the engine's cluster, if there is an engine.
+    /// Whether the node joins the engine's cluster, if there is an engine.
     pub is_member: bool,
-    /// Its image; the cluster's if absent.
+    /// The node's own image, or `None` to use the cluster's.
     pub image: Option<ImageName>,
-    /// Backend, which may still be `auto`.
+    /// The backend, which may still be `auto`.
     pub backend: BackendChoice,
-    /// CPUs, if set.
     pub cpus: Option<u32>,
-    /// Memory, if set.
     pub memory: Option<Memory>,
-    /// Its disks.
     pub disks: Vec<Disk>,
     /// See [`MachineDefaults::persistent_root`].
     pub persistent_root: bool,
@@ -59,54 +54,47 @@ pub struct ResolvedNode {
     /// See [`MachineDefaults::privileged`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub privileged: Option<bool>,
-    /// Boot overlays: the cluster's, its role's, then its own.
+    /// The boot overlays of the cluster, the role and the node, in that order.
     pub overlays: Vec<OverlaySource>,
-    /// Its interfaces, one per network it is on.
+    /// One interface for each network that the node is attached to.
     pub nics: Vec<ResolvedNic>,
 }
 
-/// One interface of a node.
+/// A node's network interface.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ResolvedNic {
-    /// `eth0`, `eth1`, … in the order of the networks; `eth1.10` with a tag, `bond0` for a bond.
+    /// The interface name: `eth0`, `eth1` and so on in network order, `eth1.10` for a VLAN, or `bond0` for a bond.
     pub name: String,
-    /// The network's name.
     pub network: String,
-    /// Hardware address.
     pub mac: MacAddress,
-    /// Addresses with prefix lengths.
     pub addresses: Vec<IpNet>,
-    /// MTU.
     pub mtu: u16,
-    /// What carries its frames.
     pub carrier: Carrier,
 }
 
 impl ResolvedNic {
-    /// Whether it is an interface of the machine. The node itself makes bonds and VLAN interfaces.
+    /// Returns whether the backend must provide this interface. VLAN and bond interfaces are created inside the node.
     pub fn is_wire(&self) -> bool {
         self.carrier == Carrier::Wire
     }
 }
 
-/// What carries the frames of an interface.
+/// The type of a network interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Carrier {
-    /// A link of its own to the network's bridge.
+    /// An interface that is connected directly to the network's bridge.
     Wire,
-    /// Another interface, with a VLAN tag.
+    /// A VLAN on another interface.
     Vlan {
-        /// That interface.
+        /// The parent interface.
         link: String,
-        /// The tag.
         id: u16,
     },
     /// A bond of other interfaces.
     Bond {
-        /// Those interfaces.
+        /// The member interfaces.
         links: Vec<String>,
-        /// How the bond uses them.
         mode: BondMode,
     },
 }
@@ -120,22 +108,22 @@ struct Entry<'a> {
 }
 
 impl ClusterSpec {
-    /// Names of the nodes, in order.
+    /// Returns the node names, in order.
     pub fn node_names(&self) -> Vec<NodeName> {
         self.entries().into_iter().map(|entry| entry.name).collect()
     }
 
-    /// Name and role of each node, in order.
+    /// Returns each node's name and role, in order.
     pub(super) fn names_and_roles(&self) -> Vec<(NodeName, NodeName)> {
         self.entries().into_iter().map(|entry| (entry.name, entry.role)).collect()
     }
 
-    /// Whether nodes of this role forward packets.
+    /// Returns whether nodes of this role forward IP packets.
     pub(super) fn forwards(&self, role: &NodeName) -> bool {
         self.roles.get(role).and_then(|role| role.forwards).unwrap_or(role.as_str() == ROUTER)
     }
 
-    /// Whether the role exists, even if no node has it now.
+    /// Returns whether the role is defined, even if no node has it.
     pub(super) fn has_role(&self, role: &NodeName) -> bool {
         [NODE, ROUTER, TESTER].contains(&role.as_str())
             || self.roles.contains_key(role)
@@ -176,7 +164,7 @@ impl ClusterSpec {
                         next += (*count).clamp(1, MAX_NODES).next_multiple_of(ROLE_NUMBERS);
                     }
                     entries.extend(self.entries_of(role, number, *count));
-                    // `check` refuses more.
+                    // Stop early; `check` rejects a cluster this large.
                     if entries.len() > MAX_NODES as usize {
                         break;
                     }
@@ -193,14 +181,16 @@ impl ClusterSpec {
                 Naming::Plain => format!("{role}{at}"),
                 Naming::Xcluster => format!("vm-{number:03}"),
             };
-            // The longest names of roles leave no room for a number: `check` refuses them.
+            // A very long role name gives an invalid node name. `check` rejects such roles.
             Some(Entry { name: NodeName::new(name).ok()?, number, role: role.clone(), own: None })
         };
         numbers.filter_map(entry).collect()
     }
 
-    /// All nodes with defaults, overrides and addresses. A node has its number as host part on each network, and the hardware
-    /// address `02:ad:<net>:<number, 3 bytes>`, unless its entry has others for the first network.
+    /// Returns all nodes with their defaults, overrides and addresses applied.
+    ///
+    /// A node's number is the host part of its address on each network, and its MAC address is `02:ad:<net>:<3-byte
+    /// number>`. A node entry can override both on the first network.
     pub fn resolve(&self) -> Vec<ResolvedNode> {
         let plain = Role::default();
         let resolved = |(index, entry): (usize, Entry<'_>)| {
@@ -247,7 +237,7 @@ impl ClusterSpec {
                     wires += 1;
                     (format!("eth{}", wires - 1), Carrier::Wire, self.mac(net, entry))
                 }
-                // The node is not on the networks that carry this one.
+                // The node is not attached to any parent network.
                 (_, None) => continue,
                 (Some(id), Some(link)) => {
                     (format!("{}.{id}", link.name), Carrier::Vlan { link: link.name.clone(), id }, link.mac)
@@ -281,7 +271,7 @@ impl ClusterSpec {
         })
     }
 
-    /// The file's routes of a node, each with the path of its key. The node's own come before those of its role.
+    /// Returns a node's static routes with their key paths. The node's own routes come before its role's.
     pub(crate) fn routes_of<'a>(&'a self, node: &ResolvedNode) -> Vec<(String, &'a RouteRule)> {
         let own = match &self.nodes {
             Nodes::List(list) => list.get(node.index as usize).map(|own| &own.routes[..]).unwrap_or_default(),
@@ -297,7 +287,7 @@ impl ClusterSpec {
 }
 
 impl MachineDefaults {
-    /// These settings with the keys of `by` applied over them.
+    /// Returns these settings with the keys that are set in `by` overriding them.
     fn overridden(&self, by: &Self) -> Self {
         Self {
             backend: by.backend.or(self.backend),
@@ -314,19 +304,19 @@ impl MachineDefaults {
 }
 
 impl ResolvedNode {
-    /// Whether its machine boots a kernel of its own on a host where `auto` means this backend.
+    /// Returns whether the node boots its own kernel, given the backend that `auto` resolves to.
     pub fn has_kernel(&self, auto: Backend) -> bool {
         self.backend.or(auto).has_kernel()
     }
 }
 
-/// The role of a node that has no other.
+/// Returns the default role.
 fn node_role() -> NodeName {
-    NodeName::new(NODE).expect("a name")
+    NodeName::new(NODE).expect("the default role is a valid name")
 }
 
 impl Network {
-    /// A network with a name and defaults.
+    /// Creates a network with default settings.
     pub(super) fn named(name: String) -> Self {
         Self {
             name,
@@ -343,18 +333,19 @@ impl Network {
         }
     }
 
-    /// The network of a cluster file without networks, for so many nodes: a /24, unless that leaves no room for instances.
+    /// Returns the default network for a cluster with `nodes` nodes. It is a /24, or a /20 if that would leave too few
+    /// addresses for instances.
     pub fn default_lan(nodes: usize) -> Self {
         let ipv4 = if nodes > 200 { "10.88.0.0/20" } else { "10.88.0.0/24" };
         Self { ipv4: ipv4.parse().ok(), ipv6: "fd88::/64".parse().ok(), ..Self::named("lan".to_owned()) }
     }
 
-    /// Whether a node of this role is on it.
+    /// Returns whether a node with this name and role is attached to the network.
     pub(super) fn has(&self, node: &NodeName, role: &NodeName) -> bool {
         self.nodes.as_ref().is_none_or(|on_it| on_it.contains(node) || on_it.contains(role))
     }
 
-    /// Addresses of this host; none if it is not on the network.
+    /// Returns the host's addresses, or an empty list if the host is not attached to the network.
     pub fn host_addresses(&self) -> Vec<IpNet> {
         match self.host.unwrap_or(HOST) {
             0 => Vec::new(),
@@ -363,7 +354,7 @@ impl Network {
         }
     }
 
-    /// The addresses with host part `host`, one per address family of this network.
+    /// Returns the addresses with host part `host`, one for each of the network's address families.
     pub fn addresses(&self, host: u32) -> Vec<IpNet> {
         let v4 = self.ipv4.and_then(|p| {
             let a = u32::from(p.network()).checked_add(host)?;

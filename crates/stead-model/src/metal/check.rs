@@ -1,4 +1,4 @@
-//! Further rules for the cluster files and node specs of bare-metal machines.
+//! Additional validation for the cluster files and node specs of bare-metal machines.
 
 use super::cmdline;
 use crate::{
@@ -8,10 +8,10 @@ use crate::{
 };
 use serde::{Deserialize, de::IgnoredAny};
 
-/// Most keys that are reported at once: finding the line of each one parses the file again.
+/// Maximum number of keys to report, because finding each key's line parses the file again.
 const MAX_REPORTED: usize = 10;
 
-/// Keys whose presence [`ClusterSpec::from_yaml`] does not preserve.
+/// The keys that [`ClusterSpec::from_yaml`] normalizes away, as written in the file.
 #[derive(Deserialize)]
 struct Written {
     #[serde(default)]
@@ -25,10 +25,9 @@ struct WrittenNetwork {
     dhcp: Option<bool>,
 }
 
-/// Checks that bare-metal machines can boot a cluster file. `spec` is the parsed `yaml`. Returns the keys that have no effect there.
+/// Checks that a cluster file is valid for bare-metal machines. `spec` is the parsed `yaml`.
 ///
-/// # Errors
-/// [`SpecError`] with file, line and key.
+/// On success, returns one error for each key that has no effect on bare metal.
 pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Vec<SpecError>, SpecError> {
     const MAC: &str = "a bare-metal node needs the `mac` of the interface that it boots from";
     let error = |key: &str, why: String| SpecError::about(file, yaml, key, why);
@@ -38,7 +37,7 @@ pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Vec<SpecErr
     if let Some((name, _)) = spec.roles.iter().find(|(_, role)| role.image.is_some()) {
         return Err(error(
             &format!("roles.{name}.image"),
-            "all bare-metal nodes boot the same image".to_owned(),
+            "all bare-metal nodes must boot the same image".to_owned(),
         ));
     }
     let mut machines = vec![("machine".to_owned(), &spec.machine)];
@@ -53,11 +52,11 @@ pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Vec<SpecErr
     }
     let keys = unsupported(spec, &machines, &text::from_yaml(file, yaml)?).into_iter().take(MAX_REPORTED);
     Ok(keys
-        .map(|(key, why)| error(&key, format!("is not supported on bare metal ({why}): remove it")))
+        .map(|(key, why)| error(&key, format!("is not supported on bare metal ({why}); remove it")))
         .collect())
 }
 
-/// The paths of the keys without effect, each with the reason.
+/// Returns the paths of the keys that have no effect, each with the reason.
 fn unsupported(
     spec: &ClusterSpec,
     machines: &[(String, &MachineDefaults)],
@@ -81,22 +80,19 @@ fn unsupported(
     when(!written.links.is_empty(), "links", "Stead does not control the links");
     for (i, (network, as_written)) in spec.networks.iter().zip(&written.networks).enumerate() {
         let why =
-            "only the first network's MAC address can be named; further networks need `over` and `vlan`";
+            "only the first network has a MAC address; other networks must use `over` and `vlan`";
         when(i > 0 && network.over.is_empty(), &format!("networks[{i}]"), why);
-        when(as_written.dhcp == Some(true), &format!("networks[{i}].dhcp"), "Stead leases no addresses");
+        when(as_written.dhcp == Some(true), &format!("networks[{i}].dhcp"), "Stead does not assign addresses by DHCP");
     }
     found
 }
 
-/// Whether a name is a single field in /etc/hosts and resolv.conf.
+/// Returns whether `name` is safe to use as a single field in /etc/hosts and resolv.conf.
 pub fn is_host_name(name: &str) -> bool {
     (1..=254).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
 }
 
-/// Parses a user's node spec, and refuses names that would change the structure of /etc/hosts or resolv.conf.
-///
-/// # Errors
-/// [`SpecError`] with file, line and key.
+/// Parses a user-supplied node spec, and rejects names that would corrupt /etc/hosts or resolv.conf.
 pub fn spec_from_json(file: &str, json: &str) -> Result<NodeSpec, SpecError> {
     let spec = NodeSpec::from_json(file, json)?;
     let mut names = (spec.network.search.iter().map(|name| ("network.search", name)))
@@ -106,7 +102,7 @@ pub fn spec_from_json(file: &str, json: &str) -> Result<NodeSpec, SpecError> {
         None => Ok(spec.clone()),
         Some((key, name)) => {
             let shown: String = name.chars().take(60).collect();
-            let why = format!("{shown:?} is not a host name: use letters, digits, '-', '_' and '.'");
+            let why = format!("{shown:?} is not a host name; use only letters, digits, '-', '_' and '.'");
             Err(SpecError::about_json(file, json, key, why))
         }
     }

@@ -1,6 +1,6 @@
-//! Kernel arguments of bare-metal nodes: which ones are valid, and those that describe the machine's disks.
+//! Validates the kernel arguments of bare-metal nodes, and defines the arguments that describe a machine's disks.
 //!
-//! Disks are described here and not in the node spec, because nodes of older images refuse unknown keys in a spec but ignore
+//! Disks are described here instead of in the node spec, because older images reject unknown spec keys but ignore
 //! unknown kernel arguments.
 
 use crate::{
@@ -9,32 +9,31 @@ use crate::{
 };
 use std::time::Duration;
 
-/// `stead.disk=ROLE:SERIAL[:BYTES]`, once for each disk.
+/// `stead.disk=ROLE:SERIAL[:BYTES]`, repeated for each disk.
 const DISK: &str = "stead.disk=";
 /// `stead.disk_wait=SECONDS`
 const WAIT: &str = "stead.disk_wait=";
 /// `stead.state=new|existing`
 const STATE: &str = "stead.state=";
-/// Controllers with many drives can take this long to list them.
+/// A controller with many drives can take this long to enumerate them.
 const DEFAULT_WAIT: Duration = Duration::from_secs(60);
-/// Longest wait: with its extension for busy buses it must end before the boot ticket expires, after 30 minutes.
+/// The maximum wait. Even with its extension for busy buses, it must end before the boot ticket expires after 30
+/// minutes.
 const MAX_WAIT_S: u64 = 600;
-/// Longest list of arguments, in bytes. The kernel truncates at 2047 on amd64, and Stead adds up to 200.
+/// The maximum length of the arguments, in bytes. The amd64 kernel truncates at 2047 bytes, and Stead adds up to 200.
 pub const MAX_BYTES: usize = 1800;
 
-/// Kernel arguments that cannot be passed on unchanged.
+/// The kernel arguments are invalid or would not reach the kernel unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CmdlineError {
-    /// A boot loader would interpret the character.
-    #[error("kernel arguments: {0:?} cannot be passed through a boot loader")]
+    #[error("kernel arguments: the character {0:?} cannot be passed through a boot loader")]
     Character(char),
-    /// iPXE would interpret the word.
     #[error("kernel arguments: iPXE would interpret {0:?} instead of passing it to the kernel")]
     Word(String),
-    /// The kernel would truncate them.
-    #[error("kernel arguments: {0} bytes are more than the limit of {MAX_BYTES}")]
+    /// The kernel would truncate the arguments.
+    #[error("kernel arguments: {0} bytes exceed the limit of {MAX_BYTES}")]
     TooLong(usize),
-    /// An argument that begins with `stead.` is unknown or malformed.
+    /// A `stead.` argument is unknown or malformed.
     #[error(
         "kernel arguments: {0:?} is not one of {DISK}data|storage|other:SERIAL[:BYTES], {WAIT}0..{MAX_WAIT_S} and {STATE}new|existing"
     )]
@@ -47,10 +46,7 @@ impl Failure for CmdlineError {
     }
 }
 
-/// Checks that a user's arguments reach the kernel unchanged through an iPXE script. GRUB has further rules.
-///
-/// # Errors
-/// [`CmdlineError`].
+/// Checks that the user's arguments pass through an iPXE script unchanged. GRUB has additional rules.
 pub fn check(arguments: &str) -> Result<(), CmdlineError> {
     if arguments.len() > MAX_BYTES {
         return Err(CmdlineError::TooLong(arguments.len()));
@@ -59,7 +55,7 @@ pub fn check(arguments: &str) -> Result<(), CmdlineError> {
         return Err(CmdlineError::Character(c));
     }
     for word in arguments.split(' ') {
-        // Settings, command separators, comments and line continuations (https://ipxe.org/scripting).
+        // Reject variables, command separators, comments and line continuations (https://ipxe.org/scripting).
         if word.contains("${")
             || ["||", "&&", ";"].contains(&word)
             || word.starts_with('#')
@@ -67,7 +63,7 @@ pub fn check(arguments: &str) -> Result<(), CmdlineError> {
         {
             return Err(CmdlineError::Word(word.to_owned()));
         }
-        // Stead sets the others itself, and a second value would be ignored.
+        // Stead sets all other `stead.` arguments itself, and a second value would be ignored.
         if word.starts_with("stead.") && ![DISK, WAIT, STATE].iter().any(|key| word.starts_with(key)) {
             return Err(CmdlineError::Invalid(word.to_owned()));
         }
@@ -75,7 +71,7 @@ pub fn check(arguments: &str) -> Result<(), CmdlineError> {
     DiskArguments::parse(arguments).map(drop)
 }
 
-/// The arguments that a cluster file gives a node: its disks, then its `kernel_arguments`.
+/// Returns a node's kernel arguments from the cluster file: its disks, followed by its `kernel_arguments`.
 pub fn of_node(node: &ResolvedNode) -> String {
     let disks = node.disks.iter().map(|disk| {
         let role = match disk.role {
@@ -88,19 +84,19 @@ pub fn of_node(node: &ResolvedNode) -> String {
     disks.chain(node.kernel_arguments.iter().cloned()).collect::<Vec<_>>().join(" ")
 }
 
-/// Whether a machine is known to have a data disk from an earlier boot.
+/// Whether a machine should already have a data disk from an earlier boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum History {
-    /// It is being set up, for the first time or again.
+    /// The machine is being installed or reinstalled.
     New,
-    /// It was set up before.
+    /// The machine was installed earlier.
     Existing,
-    /// Nothing records it, as with a CD.
+    /// There is no record, as when booting from a CD.
     Unknown,
 }
 
 impl History {
-    /// The kernel argument; empty for [`Self::Unknown`].
+    /// Returns the kernel argument, which is empty for [`Self::Unknown`].
     pub fn argument(self) -> String {
         match self {
             Self::New => format!("{STATE}new"),
@@ -110,19 +106,18 @@ impl History {
     }
 }
 
-/// A disk that the operator named.
+/// A disk that the operator identified by serial number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedDisk {
-    /// What it is reserved for.
     pub role: DiskRole,
-    /// Its serial number. With the role `data`, [`DATA_SERIAL`] stands for any disk.
+    /// The serial number. With role `data`, [`DATA_SERIAL`] matches any disk.
     pub serial: String,
-    /// Its expected size in bytes; 0 if none was given.
+    /// The expected size in bytes, or 0 if unspecified.
     pub size: u64,
 }
 
 impl NamedDisk {
-    /// Whether it stands for any disk.
+    /// Returns whether this entry matches any disk.
     pub fn is_any(&self) -> bool {
         self.role == DiskRole::Data && self.serial == DATA_SERIAL
     }
@@ -140,14 +135,14 @@ impl NamedDisk {
     }
 }
 
-/// What a kernel command line says about the machine's disks.
+/// The disk settings on a kernel command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskArguments {
-    /// At most one has the role `data`: the last one given.
+    /// Contains at most one disk with role `data`; the last one specified takes effect.
     pub disks: Vec<NamedDisk>,
-    /// The last value given.
+    /// If the argument is repeated, the last value takes effect.
     pub history: History,
-    /// How long missing disks are waited for.
+    /// How long to wait for missing disks.
     pub wait: Duration,
 }
 
@@ -158,10 +153,7 @@ impl Default for DiskArguments {
 }
 
 impl DiskArguments {
-    /// Reads them from a command line and skips all other arguments.
-    ///
-    /// # Errors
-    /// [`CmdlineError::Invalid`].
+    /// Parses the disk settings from a command line, ignoring all other arguments.
     pub fn parse(command_line: &str) -> Result<Self, CmdlineError> {
         let mut parsed = Self::default();
         for word in command_line.split_ascii_whitespace() {

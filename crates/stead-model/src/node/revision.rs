@@ -1,31 +1,31 @@
-//! Revisions of `stead-node`, and the features that older ones lack.
+//! Revisions of `stead-node`, and the features that older revisions lack.
 //!
-//! An image contains the `stead-node` that built it, and that program refuses unknown keys in its node spec. The host
-//! therefore writes each spec for the revision of the node's image.
+//! An image contains the `stead-node` of the release that built it, and that binary rejects unknown keys in its node
+//! spec. The host must therefore write each spec for the revision in the node's image.
 
 use super::{Interface, NodeSpec};
 use std::{io::BufRead, iter};
 
-/// The revision of a `stead-node` binary. It increases when the node spec gets a key, or when the host starts to rely on a
-/// new behaviour of the node.
+/// The revision of a `stead-node` binary. Increment it when the node spec gains a key, or when the host starts to rely
+/// on new node behavior.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeRevision(pub u32);
 
 impl NodeRevision {
-    /// Incus and LXD in namespaces and QEMU; agent protocol 1.
+    /// Supports Incus and LXD in namespaces and QEMU, with agent protocol 1.
     pub const FIRST: Self = Self(1);
-    /// Adds Kubernetes, labs, more backends and bare metal; agent protocol 2.
+    /// Adds Kubernetes, labs, more backends and bare metal, with agent protocol 2.
     pub const SECOND: Self = Self(2);
     /// The revision of this build.
     pub const CURRENT: Self = Self(3);
 
-    /// The line that `stead-node --revision` prints. The host finds it in the binary without running it.
+    /// The line that `stead-node --revision` prints. The host searches the binary for it instead of running the binary.
     pub const MARKER: &str = "stead-node-revision=3\n";
 
-    /// Identifies a `stead-node` binary.
+    /// Detects the revision of a `stead-node` binary.
     ///
-    /// The first two revisions have no marker, and are recognised by texts of their agent. Any other program without a
-    /// marker counts as current.
+    /// The first two revisions have no marker, so they are recognized by strings in their agent. Any other binary
+    /// without a marker is assumed to be current.
     pub fn of_binary(binary: &[u8]) -> Self {
         let number = |rest: &[u8]| {
             let end = rest.iter().take(10).position(|byte| *byte == b'\n')?;
@@ -40,7 +40,7 @@ impl NodeRevision {
         }
     }
 
-    /// A feature that `spec` uses and this revision lacks.
+    /// Returns the name of a feature that `spec` uses but this revision does not support.
     pub fn missing_feature(self, spec: &NodeSpec) -> Option<&'static str> {
         let any_interface = |uses: fn(&Interface) -> bool| spec.network.interfaces.iter().any(uses);
         let engine = spec.engine.as_ref();
@@ -55,7 +55,7 @@ impl NodeRevision {
     }
 }
 
-/// The bytes that follow each occurrence of `text`. `skip_until` uses memchr, which matters for a binary of many MiB.
+/// Returns the bytes after each occurrence of `text`. `skip_until` uses memchr, which matters for binaries of many MiB.
 fn after_each<'a>(binary: &'a [u8], text: &'a str) -> impl Iterator<Item = &'a [u8]> {
     let mut rest = binary;
     let ends = iter::from_fn(move || (rest.skip_until(text.bytes().last()?).ok()? > 0).then_some(rest));

@@ -1,6 +1,7 @@
-//! Deserializes enum values in any case: `Incus` as `incus`, `OnFailure` and `on_failure` as `on-failure`.
+//! Makes enum values case-insensitive, so that `Incus` matches `incus`, and `OnFailure` or `on_failure` match
+//! `on-failure`.
 //!
-//! A wrapper around any deserializer, so that every enum of every file format gets this. Keys and free text are unchanged.
+//! It wraps any deserializer, so it applies to every enum in every file format. Keys and free text are unaffected.
 
 use serde::de::{
     Deserialize, DeserializeSeed, Deserializer, EnumAccess, Error, IntoDeserializer, MapAccess, SeqAccess,
@@ -8,7 +9,7 @@ use serde::de::{
 };
 use std::fmt;
 
-/// A `T` whose enum values, at any depth, may be written in any case.
+/// A `T` whose enum values are case-insensitive at any depth.
 pub(super) struct AnyCase<T>(pub T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for AnyCase<T> {
@@ -17,15 +18,15 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for AnyCase<T> {
     }
 }
 
-/// Parses the name of a unit variant, in any case.
+/// Parses the name of a unit variant, ignoring case.
 pub(crate) fn variant<'de, T: Deserialize<'de>, E: Error>(name: &str) -> Result<T, E> {
     T::deserialize(wrap(name.into_deserializer()))
 }
 
-/// Wraps a deserializer, visitor, seed or accessor, and everything that it hands out.
+/// Wraps a deserializer, visitor, seed or accessor, as well as everything that it returns.
 struct Wrap<T> {
     inner: T,
-    /// The enum's variants while the name of one is being read; otherwise empty.
+    /// The enum's variant names while a variant is being read, and empty otherwise.
     variants: &'static [&'static str],
 }
 

@@ -1,16 +1,16 @@
-//! Makes untrusted text safe to show: no terminal control sequences, no forged lines, no megabytes in a message.
+//! Sanitizes untrusted text for display, by escaping control characters and newlines and by limiting its length.
 
 use std::fmt::{Display, Write as _};
 
-/// Longest run without white space that [`excerpt`] keeps whole, in bytes. Real paths and URLs are shorter.
+/// The longest word that [`excerpt`] leaves intact, in bytes. Real paths and URLs are shorter.
 const MAX_WORD_BYTES: usize = 400;
 
-/// Text on one line: control characters, including line breaks and tabs, become escapes such as `\n` and `\u001b`.
+/// Formats text on one line. Control characters, including newlines and tabs, become escapes such as `\n` and `\u001b`.
 pub fn one_line(text: impl Display) -> String {
     escaped(&text.to_string(), &[])
 }
 
-/// As [`one_line`], but keeps line feeds and tabs. JSON stays valid and keeps its meaning.
+/// Like [`one_line`], but preserves newlines and tabs. JSON stays valid and keeps its meaning.
 pub fn printable(text: &str) -> String {
     escaped(text, &['\n', '\t'])
 }
@@ -18,7 +18,7 @@ pub fn printable(text: &str) -> String {
 fn escaped(text: &str, kept: &[char]) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
-        // Unicode line separators, and the bidirectional overrides that reorder what follows.
+        // Also escape Unicode line separators and bidirectional overrides, which can reorder the following text.
         let is_control = c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
         match c {
             _ if !is_control || kept.contains(&c) => out.push(c),
@@ -31,7 +31,7 @@ fn escaped(text: &str, kept: &[char]) -> String {
     out
 }
 
-/// Shortens a message to about `limit` bytes. Very long words, then the whole text, lose their middle.
+/// Shortens a message to about `limit` bytes by eliding the middle of very long words, and then of the entire text.
 pub fn excerpt(text: &str, limit: usize) -> String {
     let word = |word: &str| if word.len() > MAX_WORD_BYTES { shortened(word, 120) } else { word.to_owned() };
     shortened(&text.split_inclusive(char::is_whitespace).map(word).collect::<String>(), limit)

@@ -1,4 +1,4 @@
-//! Expands `~` in the host paths of input files. Lists every key that holds such a path.
+//! Expands `~` in the host paths of input files. Every key that holds a host path must be listed here.
 //!
 //! Paths inside an image or a node are not expanded.
 
@@ -12,12 +12,12 @@ use crate::{
 };
 use std::path::{Path, PathBuf};
 
-/// The directory that a leading `~` stands for.
+/// The home directory that a leading `~` expands to.
 #[derive(Debug, Clone, Copy)]
 pub struct Home<'a>(pub &'a Path);
 
 impl Home<'_> {
-    /// Replaces a leading `~` component. `~user` and `./~` are ordinary names.
+    /// Replaces a leading `~` component. `~user` and `./~` are not expanded.
     pub fn expand(self, path: &mut PathBuf) {
         if let Ok(rest) = path.strip_prefix("~") {
             *path = self.0.join(rest);
@@ -116,7 +116,7 @@ impl Home<'_> {
 mod tests {
     use super::*;
 
-    /// Checks that each `~/` has become the home directory.
+    /// Checks that every `~/` was replaced with the home directory.
     fn check<T>(yaml: &str, expand: fn(Home<'static>, &mut T))
     where
         T: serde::Serialize + serde::de::DeserializeOwned,

@@ -1,6 +1,6 @@
-//! Finds keys that are valid but have no effect where they stand.
+//! Finds keys that are valid but have no effect in their context.
 //!
-//! Earlier releases accepted such files, so commands warn about these keys. The equivalent flags are errors.
+//! Earlier releases accepted such files, so commands only warn about these keys. The equivalent flags are errors.
 
 use crate::{
     ClusterSpec, MachineFile, Recipe,
@@ -10,12 +10,12 @@ use crate::{
 };
 use std::fmt;
 
-/// A key without effect. Displayed as `KEY has no effect: REASON`.
+/// A key that has no effect. Displayed as `KEY has no effect: REASON`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnusedKey {
     /// The key's path, such as `files[2].mode`.
     pub key: String,
-    /// A lowercase fragment.
+    /// An explanation, starting in lowercase.
     pub reason: &'static str,
 }
 
@@ -37,7 +37,7 @@ impl Found {
 }
 
 impl Recipe {
-    /// The keys that have no effect in this recipe.
+    /// Returns the keys that have no effect in this recipe.
     pub fn unused_keys(&self) -> Vec<UnusedKey> {
         let mut found = Found::default();
         if let Some(kernel) = &self.kernel {
@@ -66,16 +66,16 @@ impl Recipe {
 }
 
 impl ClusterSpec {
-    /// The keys that have no effect in this cluster file.
+    /// Returns the keys that have no effect in this cluster file.
     pub fn unused_keys(&self) -> Vec<UnusedKey> {
         let mut found = Found::default();
         for (name, role) in &self.roles {
             let is_unused = role.first.is_some() && matches!(self.nodes, Nodes::List(_));
-            let reason = "a list of nodes is numbered in its own order";
+            let reason = "nodes in a list are numbered by their position";
             found.when(is_unused, format_args!("roles.{name}.first"), reason);
         }
         for (i, network) in self.networks.iter().enumerate() {
-            let reason = "with `host: 0` this host has no address on the network";
+            let reason = "with `host: 0`, the host has no address on the network";
             found.when(network.nat && network.host == Some(0), format_args!("networks[{i}].nat"), reason);
         }
         found.0
@@ -83,7 +83,7 @@ impl ClusterSpec {
 }
 
 impl MachineFile {
-    /// The keys that have no effect on this machine. A `detached` machine always has a file that keeps its changes.
+    /// Returns the keys that have no effect on this machine. A `detached` machine always stores its changes in a file.
     pub fn unused_keys(&self, detached: bool) -> Vec<UnusedKey> {
         let mut found = Found::default();
         let shares_kernel = matches!(self.backend, BackendChoice::Fixed(backend) if !backend.has_kernel());
@@ -92,7 +92,7 @@ impl MachineFile {
         found.when(is_unused, "keep_size", "changes stay in memory without --keep or --detach");
         let nics = self.nics();
         let is_unused = shares_kernel && self.metadata.is_some() && nics.is_empty();
-        found.when(is_unused, "metadata", "this backend serves it over a NIC, and the machine has none");
+        found.when(is_unused, "metadata", "this backend serves metadata over a NIC, and the machine has none");
         let is_unused = self.metadata.is_none() && nics.iter().any(|nic| nic.has_metadata);
         found.when(is_unused, "nics", "/allow-mmds requires `metadata`");
         let has_burst = matches!(self.rng, Some(RngWord::Limited(rate)) if rate.burst > 0);

@@ -1,9 +1,8 @@
-//! Messages of the YAML and JSON parsers in the words of a file's author: they are written for programmers and name Rust
-//! types and functions.
+//! Rewrites YAML and JSON parser errors for the file's author. The original messages mention Rust types and functions.
 //!
-//! Works on text, because a parser quotes the errors of nested values as text.
+//! This works on the message text, because the parsers embed nested errors as strings.
 
-/// A parser's message, without its place, as an author reads it.
+/// Rewrites a parser message, which must not include its position.
 pub(super) fn ours(message: &str) -> String {
     if let Some(rest) = message.strip_prefix("invalid type: ").or(message.strip_prefix("invalid value: "))
         && let Some((found, expected)) = rest.rsplit_once(", expected ")
@@ -17,7 +16,7 @@ pub(super) fn ours(message: &str) -> String {
     if let Some((count, expected)) =
         message.strip_prefix("invalid length ").and_then(|rest| rest.split_once(", expected "))
     {
-        return format!("a list of {count}, expected {}", expected_value(expected));
+        return format!("found a list of length {count}, expected {}", expected_value(expected));
     }
     if let Some(name) = quoted(message, "missing field `") {
         return format!("key {name:?} is missing");
@@ -30,22 +29,22 @@ pub(super) fn ours(message: &str) -> String {
         return format!("unknown tag {tag:?}");
     }
     let known = [
-        ("cannot deserialize null into string", "no value, expected text"),
-        ("invalid char: cannot deserialize null", "no value, expected one character"),
+        ("cannot deserialize null into string", "missing value, expected a string"),
+        ("invalid char: cannot deserialize null", "missing value, expected one character"),
         ("invalid boolean (strict mode", "expected true or false"),
-        ("multiple YAML documents detected", "several YAML documents, expected one"),
-        ("data did not match any variant of untagged enum", "a value of none of the allowed forms"),
-        ("externally tagged enum expected", "expected a word, or a map with one key"),
-        ("expected string key for externally tagged enum", "expected a word, or a map with one key"),
-        ("unexpected value for unit enum variant", "this word takes no value"),
+        ("multiple YAML documents detected", "found several YAML documents, expected one"),
+        ("data did not match any variant of untagged enum", "the value does not match any of the allowed forms"),
+        ("externally tagged enum expected", "expected a name, or a mapping with one key"),
+        ("expected string key for externally tagged enum", "expected a name, or a mapping with one key"),
+        ("unexpected value for unit enum variant", "this option does not take a value"),
         ("unexpected value for unit", "expected no value"),
-        ("cannot deserialize tagged scalar into string", "expected text without a tag"),
+        ("cannot deserialize tagged scalar into string", "expected a string without a tag"),
         ("!!binary scalar is not valid UTF-8", "!!binary data is not UTF-8 text"),
         ("bytes not supported", "expected !!binary data"),
         ("YAML merge keys are not allowed", "merge keys (<<) are not supported"),
         ("recursive references require", "an alias must not contain itself"),
         ("non-finite float", "expected a finite number"),
-        ("budget breached", "too large or too deeply nested"),
+        ("budget breached", "the document is too large or too deeply nested"),
         ("alias replay", "too many aliases"),
         ("alias expansion limit", "too many aliases"),
     ];
@@ -58,7 +57,7 @@ pub(super) fn ours(message: &str) -> String {
     }
 }
 
-/// The name after `prefix`, up to the closing quote.
+/// Returns the text between `prefix` and the closing backtick.
 fn quoted<'m>(message: &'m str, prefix: &str) -> Option<&'m str> {
     Some(message.strip_prefix(prefix)?.split_once('`')?.0)
 }
@@ -67,53 +66,53 @@ fn is_type(text: &str) -> bool {
     matches!(text, "boolean" | "bool" | "floating point" | "f32" | "f64") || range(text).is_some()
 }
 
-/// The numbers of an integer type, in words.
+/// Describes the range of a Rust integer type.
 fn range(ty: &str) -> Option<String> {
     let bits: u32 = match ty.strip_prefix(['u', 'i'])? {
         "size" => 64,
         bits => bits.parse().ok()?,
     };
     match (ty.starts_with('u'), bits) {
-        // Nobody counts up to these.
-        (true, 64..) => Some("a whole number from 0".to_owned()),
-        (false, 64..) => Some("a whole number".to_owned()),
-        (true, _) => Some(format!("a whole number from 0 to {}", (1u64 << bits) - 1)),
+        // The upper limit of a 64-bit type is not useful to mention.
+        (true, 64..) => Some("a non-negative integer".to_owned()),
+        (false, 64..) => Some("an integer".to_owned()),
+        (true, _) => Some(format!("an integer from 0 to {}", (1u64 << bits) - 1)),
         (false, _) => {
-            Some(format!("a whole number from -{} to {}", 1u64 << (bits - 1), (1u64 << (bits - 1)) - 1))
+            Some(format!("an integer from -{} to {}", 1u64 << (bits - 1), (1u64 << (bits - 1)) - 1))
         }
     }
 }
 
-/// What a parser expected.
+/// Describes the type that the parser expected.
 fn expected_value(expected: &str) -> String {
     if let Some(range) = range(expected) {
         return range;
     }
     if expected.starts_with("struct ") || expected.starts_with("internally tagged enum ") {
-        return "a map of keys".to_owned();
+        return "a mapping".to_owned();
     }
     if expected.starts_with("enum ") || expected.starts_with("variant identifier") {
-        return "a word, or a map with one key".to_owned();
+        return "a name, or a mapping with one key".to_owned();
     }
     let text = match expected {
         "boolean" | "bool" | "a boolean" => "true or false",
         "floating point" | "f32" | "f64" => "a number",
-        "map" | "a map" | "mapping start" | "struct" => "a map of keys",
+        "map" | "a map" | "mapping start" | "struct" => "a mapping",
         "seq" | "a sequence" | "sequence start" => "a list",
-        "string" | "a string" => "text",
+        "string" | "a string" => "a string",
         "scalar" | "string scalar" => "a single value",
-        "mapping end" => "the end of the map",
+        "mapping end" => "the end of the mapping",
         "unit" | "null" => "no value",
         other => other,
     };
     text.to_owned()
 }
 
-/// What a parser found.
+/// Describes the value that the parser found.
 fn found_value(found: &str) -> String {
     let text = match found {
         "unit value" | "null" | "Option value" => "no value",
-        "map" => "a map",
+        "map" => "a mapping",
         "sequence" => "a list",
         other => other,
     };
@@ -126,7 +125,7 @@ mod tests {
     use serde::{Deserialize, de::DeserializeOwned};
     use std::collections::BTreeMap;
 
-    /// A value of every kind that files have.
+    /// Has a field of every type that the file formats use.
     #[derive(Debug, Deserialize)]
     #[serde(deny_unknown_fields)]
     #[allow(dead_code)]

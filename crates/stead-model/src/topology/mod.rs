@@ -1,7 +1,7 @@
-//! A cluster's topology: its networks, and the interfaces and routes of each node.
+//! A cluster's network topology: its networks, and each node's interfaces and routes.
 //!
-//! [`Topology::of`] computes it from the cluster file. `up --dry-run` and `graph` show it, node specs are made from it, and faults
-//! and captures look up links in it.
+//! [`Topology::from_spec`] computes it from the cluster file. It is shown by `up --dry-run` and `graph`, used to
+//! generate node specs, and used to look up links for faults and packet captures.
 
 mod paths;
 pub mod text;
@@ -14,55 +14,45 @@ use crate::{
 use ipnet::IpNet;
 use serde::Serialize;
 
-/// A cluster's topology.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Topology {
-    /// Networks, in the file's order. The first one connects this host with the agents; nodes forward nothing over it.
+    /// The networks, in file order. The first is the management network, over which nodes do not forward packets.
     pub networks: Vec<Segment>,
-    /// Its nodes, in order.
     pub nodes: Vec<Place>,
 }
 
-/// A network.
+/// A network in a topology.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Segment {
-    /// Its name.
     pub name: String,
-    /// Its prefixes.
     pub prefixes: Vec<IpNet>,
-    /// Whether this host is on it.
+    /// Whether the host has an address on the network.
     pub has_host: bool,
-    /// Networks that carry it; none if it has a bridge of its own.
+    /// The parent networks of a VLAN or bond. Empty if the network has its own bridge.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub over: Vec<String>,
-    /// Its VLAN identifier on them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vlan: Option<u16>,
 }
 
-/// A node's place in a topology.
+/// A node in a topology.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Place {
-    /// Its name.
     pub name: NodeName,
-    /// Its role.
     pub role: NodeName,
-    /// Whether it forwards packets.
+    /// Whether the node forwards IP packets.
     pub forwards: bool,
-    /// Its interfaces.
     pub nics: Vec<ResolvedNic>,
-    /// Its routes, except those to networks that it is on.
+    /// The node's routes, excluding directly attached networks.
     pub routes: Vec<SharedRoute>,
 }
 
-/// A link between a node and a network's bridge.
+/// The connection between a node's physical interface and a network's bridge.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Wire<'a> {
-    /// The node.
     pub node: &'a NodeName,
-    /// Its interface.
     pub nic: &'a ResolvedNic,
-    /// Index of the interface in its machine, from 0.
+    /// The zero-based index of the interface among the machine's physical interfaces.
     pub index: usize,
 }
 
@@ -70,7 +60,7 @@ impl Topology {
     /// Computes the topology of a cluster file.
     ///
     /// # Errors
-    /// (key, message) of a route with an unknown destination, or with a next hop that the node does not reach.
+    /// Returns a key path and a message if a route has an unknown destination or an unreachable next hop.
     pub fn of(spec: &ClusterSpec) -> Result<Self, (String, String)> {
         let resolved = spec.resolve();
         let mut topology = Self {
@@ -82,7 +72,7 @@ impl Topology {
             let mut given: Vec<SharedRoute> = Vec::new();
             for (key, rule) in spec.routes_of(node) {
                 for route in topology.given(at, &key, rule)? {
-                    // A node's own routes come before those of its role.
+                    // A node's own routes take precedence over its role's.
                     if given.iter().all(|other| other.to != route.to) {
                         given.push(route);
                     }
@@ -98,35 +88,35 @@ impl Topology {
         Ok(topology)
     }
 
-    /// Whether it has neither routers nor routes, bonds or VLANs.
+    /// Returns whether the topology has no routers, routes, bonds or VLANs.
     pub fn is_plain(&self) -> bool {
         let is_plain = |place: &Place| !place.forwards && place.routes.is_empty();
         self.nodes.iter().all(is_plain) && self.networks.iter().all(|network| network.over.is_empty())
     }
 
-    /// A node by its name.
     pub fn node(&self, name: &str) -> Option<&Place> {
         self.nodes.iter().find(|place| place.name.as_str() == name)
     }
 
-    /// Looks up a link: `node1:eth1`, `node1:lan`, or the name of a network with two nodes, which means the first node's end.
+    /// Looks up a link by a name such as `node1:eth1` or `node1:lan`. The name of a two-node network selects the first
+    /// node's end.
     ///
     /// # Errors
-    /// A message: nothing has this name, or it is ambiguous.
+    /// Returns a message if the name is unknown or ambiguous.
     pub fn wire(&self, word: &str) -> Result<Wire<'_>, String> {
         let Some((node, nic)) = word.split_once(':') else { return self.link(word) };
-        let place = self.node(node).ok_or_else(|| format!("there is no node {node}"))?;
+        let place = self.node(node).ok_or_else(|| format!("node {node} not found"))?;
         let found = place.nics.iter().find(|found| found.name == nic || found.network == nic);
         let Some(found) = found else {
             let have: Vec<String> =
                 place.nics.iter().map(|nic| format!("{} ({})", nic.name, nic.network)).collect();
-            return Err(format!("{node} has no interface {nic}: it has {}", have.join(", ")));
+            return Err(format!("{node} has no interface {nic}; its interfaces are {}", have.join(", ")));
         };
         match &found.carrier {
             Carrier::Wire => Ok(place.wire(found)),
-            Carrier::Vlan { link, .. } => Err(format!("{word} goes over {link}: name {node}:{link}")),
+            Carrier::Vlan { link, .. } => Err(format!("{word} is a VLAN on {link}; use {node}:{link} instead")),
             Carrier::Bond { links, .. } => Err(format!(
-                "{word} goes over {}: name one of them, as {node}:{}",
+                "{word} is a bond of {}; use one of its links, such as {node}:{}",
                 links.join(" and "),
                 links[0]
             )),
@@ -140,11 +130,11 @@ impl Topology {
         match (&ends[..], nic) {
             ([place, _], Some(nic)) => Ok(place.wire(nic)),
             ([place, ..], _) => Err(format!(
-                "network {word} has {} nodes: name the wire of one, as {}:{word}",
+                "network {word} has {} nodes; specify one node's link, such as {}:{word}",
                 ends.len(),
                 place.name
             )),
-            ([], _) => Err(format!("there is no link {word}: name one, or a node's wire, as node1:eth1")),
+            ([], _) => Err(format!("link {word} not found; use a link name, or a node and interface such as node1:eth1")),
         }
     }
 }
@@ -174,14 +164,14 @@ impl Place {
         }
     }
 
-    /// A wire of this node.
+    /// Returns the [`Wire`] for one of this node's physical interfaces.
     fn wire<'a>(&'a self, nic: &'a ResolvedNic) -> Wire<'a> {
         let wires = self.nics.iter().filter(|other| other.is_wire());
         let index = wires.take_while(|other| other.name != nic.name).count();
         Wire { node: &self.name, nic, index }
     }
 
-    /// Its interface on a network.
+    /// Returns the node's interface on a network.
     pub fn on(&self, network: &str) -> Option<&ResolvedNic> {
         self.nics.iter().find(|nic| nic.network == network)
     }

@@ -1,4 +1,4 @@
-//! Computes routes: shortest paths over forwarding nodes, and the file's own routes.
+//! Computes each node's routes from the shortest paths through forwarding nodes and from the file's static routes.
 
 use super::{Place, Topology};
 use crate::{
@@ -11,15 +11,15 @@ use crate::{
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::{collections::VecDeque, mem, net::IpAddr};
 
-/// A key's path and what is wrong with it.
+/// A key path and a message that describes the problem.
 type Fault = (String, String);
 
-/// Index of the network of this host and the agents. Forwarding over it would bypass the topology.
+/// The index of the management network. Forwarding over it would bypass the topology.
 const MANAGEMENT: usize = 0;
 
 impl Topology {
-    /// For every node, routes to all networks that it is not on: over the fewest forwarding nodes, with all next hops that are
-    /// equally near.
+    /// Computes each node's routes to the networks that it is not attached to. Each route takes the fewest hops and
+    /// lists all equal-cost next hops.
     pub(super) fn paths(&self) -> Vec<Vec<SharedRoute>> {
         let mut routes = vec![Vec::new(); self.nodes.len()];
         let on: Vec<Vec<usize>> = self.nodes.iter().map(|place| self.networks_of(place)).collect();
@@ -47,7 +47,8 @@ impl Topology {
                             Some((far[router]?, address))
                         })
                         .collect();
-                    // The nearest next hop of a router is nearer than the router itself, so there are no loops.
+                    // A router's best next hop is strictly closer to the target than the router itself, so routes
+                    // cannot loop.
                     let nearest = hops.iter().map(|(far, _)| *far).min();
                     let via = hops.into_iter().filter(|(far, _)| Some(*far) == nearest).map(|(_, hop)| hop);
                     own.extend(route(*to, via));
@@ -57,14 +58,14 @@ impl Topology {
         routes
     }
 
-    /// Networks on which a node has an address, except the first one.
+    /// Returns the networks on which a node has an address, excluding the management network.
     fn networks_of(&self, place: &Place) -> Vec<usize> {
         let is_on =
             |net: &usize| place.on(&self.networks[*net].name).is_some_and(|nic| !nic.addresses.is_empty());
         (MANAGEMENT + 1..self.networks.len()).filter(is_on).collect()
     }
 
-    /// Routes of a node from one rule of the file: one for each prefix of the destination.
+    /// Expands a static route rule into one route for each prefix of its destination.
     pub(super) fn given(&self, node: usize, key: &str, rule: &RouteRule) -> Result<Vec<SharedRoute>, Fault> {
         let to = self.destinations(&rule.to).ok_or_else(|| {
             (format!("{key}.to"), format!("{:?} is not a network, a prefix or `default`", rule.to))
@@ -80,7 +81,7 @@ impl Topology {
             })
             .collect();
         if routes.is_empty() && !hops.is_empty() {
-            let why = format!("no next hop has an address of the family of {}", rule.to);
+            let why = format!("no next hop has an address in the same family as {}", rule.to);
             return Err((format!("{key}.via"), why));
         }
         Ok(routes)
@@ -97,14 +98,14 @@ impl Topology {
         Some(vec![prefix.trunc()])
     }
 
-    /// Resolves a next hop of a node to addresses.
+    /// Resolves a next hop to IP addresses.
     fn hops(&self, node: usize, word: &str) -> Result<Vec<IpAddr>, String> {
         let own = &self.nodes[node];
         if let Ok(address) = word.parse::<IpAddr>() {
             let mut prefixes = own.nics.iter().flat_map(|nic| &nic.addresses);
             return match prefixes.any(|prefix| prefix.contains(&address)) {
                 true => Ok(vec![address]),
-                false => Err(format!("{} does not reach {address}: it is on none of its networks", own.name)),
+                false => Err(format!("{} cannot reach {address}, which is not on any of its networks", own.name)),
             };
         }
         let (name, network) = word.split_once(':').map_or((word, None), |(name, net)| (name, Some(net)));
@@ -112,7 +113,7 @@ impl Topology {
         let meant: Vec<&Place> =
             self.nodes.iter().filter(is_meant).filter(|place| place.name != own.name).collect();
         if meant.is_empty() {
-            // The role may have no nodes now.
+            // A valid role may currently have no nodes.
             return match [NODE, ROUTER, TESTER].contains(&name) || own.role.as_str() == name {
                 true => Ok(Vec::new()),
                 false => Err(format!("{name} is neither a node nor a role")),
@@ -121,15 +122,16 @@ impl Topology {
         let hops: Vec<IpAddr> = meant.iter().flat_map(|place| own.ways_to(place, network)).collect();
         if hops.is_empty() {
             let on =
-                network.map_or("no network together".to_owned(), |net| format!("not both on network {net}"));
-            return Err(format!("{} does not reach {name}: they are {on}", own.name));
+                network.map_or("not on a common network".to_owned(), |net| format!("not both on network {net}"));
+            return Err(format!("{} cannot reach {name}, because they are {on}", own.name));
         }
         Ok(hops)
     }
 }
 
 impl Place {
-    /// Addresses of another node on shared networks, or on the given one. The first network counts only if they share no other.
+    /// Returns another node's addresses on the networks that both share, or only on `network`. The management network
+    /// is used only if they share no other.
     fn ways_to(&self, other: &Self, network: Option<&str>) -> Vec<IpAddr> {
         let shared = self.nics.iter().enumerate().filter(|(_, nic)| !nic.addresses.is_empty());
         let wanted = shared.filter(|(_, nic)| network.is_none_or(|network| network == nic.network));
@@ -143,13 +145,13 @@ impl Place {
         ways.into_iter().filter(|(at, _)| !has_others || *at != MANAGEMENT).flat_map(|(_, all)| all).collect()
     }
 
-    /// Its address on a network, of the family of a prefix.
+    /// Returns the node's address on a network, in the same family as `like`.
     fn address(&self, network: &str, like: &IpNet) -> Option<IpAddr> {
         self.on(network)?.addresses.iter().find(|address| is_alike(address, like)).map(IpNet::addr)
     }
 }
 
-/// A route, unless there is no next hop.
+/// Builds a route, or returns `None` if there are no next hops.
 fn route(to: IpNet, via: impl Iterator<Item = IpAddr>) -> Option<SharedRoute> {
     let mut via: Vec<IpAddr> = via.collect();
     via.sort();
@@ -161,7 +163,7 @@ fn is_alike(a: &IpNet, b: &IpNet) -> bool {
     a.addr().is_ipv4() == b.addr().is_ipv4()
 }
 
-/// Number of nodes between each forwarding node and a network; `None` where there is no path.
+/// Returns each forwarding node's hop count to the `target` network, or `None` if it has no path.
 fn distances(
     target: usize,
     on: &[Vec<usize>],

@@ -12,7 +12,7 @@ fn topology(yaml: &str) -> Topology {
     Topology::of(&spec).unwrap()
 }
 
-/// The next hops of a node to a network, IPv4 only.
+/// Returns a node's IPv4 next hops to a network.
 fn hops(topology: &Topology, node: &str, to: &str) -> Vec<String> {
     let network = topology.networks.iter().find(|network| network.name == to).unwrap();
     let place = topology.node(node).unwrap();
@@ -22,7 +22,7 @@ fn hops(topology: &Topology, node: &str, to: &str) -> Vec<String> {
 
 const RULE: &str = "addresses: ['10.1.{net}.{index}/24', 'fd01:0:0:{net}::{index}/64']";
 
-/// Two ways of the same length from one router to the other.
+/// A topology with two equal-cost paths between two routers.
 fn diamond() -> Topology {
     topology(&format!(
         "nodes: {{node: 1, router: 4, tester: 1}}
@@ -43,17 +43,17 @@ links:
 #[test]
 fn connections_are_divided_among_equal_ways() {
     let lab = diamond();
-    assert_eq!(lab.networks[3].name, "link1", "router1-router3 has more than ten characters");
-    // Routers are 201 and on; the links are networks 3 to 6.
+    assert_eq!(lab.networks[3].name, "link1", "the name router1-router3 should be too long for a link");
+    // Routers are numbered from 201, and the links are networks 3 to 6.
     assert_eq!(hops(&lab, "node1", "outside"), ["10.1.1.201"]);
     assert_eq!(hops(&lab, "router1", "outside"), ["10.1.3.203", "10.1.5.204"]);
     assert_eq!(hops(&lab, "router2", "inside"), ["10.1.4.203", "10.1.6.204"]);
     assert_eq!(hops(&lab, "router3", "outside"), ["10.1.4.202"]);
     assert_eq!(hops(&lab, "tester1", "inside"), ["10.1.2.202"]);
-    // Who is on a network needs no route to it, and nobody goes by the first one.
+    // There are no routes to attached networks or to the management network.
     assert!(hops(&lab, "router1", "inside").is_empty() && hops(&lab, "node1", "lan").is_empty());
     let node = lab.node("node1").unwrap();
-    assert_eq!(node.routes.len(), 2 * 5, "to everything but its own network, in both families");
+    assert_eq!(node.routes.len(), 2 * 5, "expected routes to all other networks, in both families");
     let text = lab.to_string();
     assert!(text.contains("  router1: eth0 lan, eth1 inside, eth2 link1, eth3 odd, forwards\n"), "{text}");
     assert!(text.contains("outside via router3, router4"), "{text}");
@@ -86,19 +86,19 @@ fn what_a_topology_cannot_mean_is_refused_with_its_line() {
     let nets = "networks:\n- {name: lan, ipv4: 10.0.0.0/24}\n- {name: x, ipv4: 10.0.1.0/24, nodes: [a]}\n";
     for (yaml, line, says) in [
         (format!("{two}links: [[a, c]]\n"), 4, "links[0]: c is not a node"),
-        (format!("{two}links:\n- [a]\n"), 5, "a link is between two nodes, not 1"),
+        (format!("{two}links:\n- [a]\n"), 5, "a link must connect exactly two nodes, not 1"),
         (format!("{two}links:\n- [a, b]\n"), 5, "a-b has no addresses"),
         (
             format!("{two}{RULE}\nlinks:\n- [a, b]\n- [b, a]\n- {{between: [a, b], name: a-b}}\n"),
             8,
-            "is called a-b",
+            "named a-b already exists",
         ),
-        (format!("{two}addresses: ['10.0.0.0/24']\n"), 4, "does not have {net} in it"),
+        (format!("{two}addresses: ['10.0.0.0/24']\n"), 4, "must contain {net}"),
         (format!("{two}addresses: ['10.0.{{net}}.{{index}}']\n"), 4, "has no prefix length"),
         (
             format!("{nets}nodes:\n- name: a\n- name: b\n  routes:\n  - {{to: x, via: 10.0.7.1}}\n"),
             10,
-            "b does not reach 10.0.7.1",
+            "b cannot reach 10.0.7.1",
         ),
         (
             format!("{nets}nodes:\n- name: a\n- name: b\n  routes:\n  - {{to: y, via: a}}\n"),
@@ -113,33 +113,33 @@ fn what_a_topology_cannot_mean_is_refused_with_its_line() {
         (
             format!("{nets}nodes:\n- name: a\n- name: b\n  routes:\n  - {{to: x, via: 'a:x'}}\n"),
             10,
-            "b does not reach a",
+            "b cannot reach a",
         ),
         (format!("{two}{nets}faults:\n- {{link: x, loss: 1%}}\n"), 8, "network x has 1 nodes"),
         (
             format!("{two}{nets}faults:\n- {{link: 'a:eth2', loss: 1%}}\n"),
             8,
-            "a has no interface eth2: it has eth0 (lan), eth1 (x)",
+            "a has no interface eth2; its interfaces are eth0 (lan), eth1 (x)",
         ),
-        (format!("{two}{nets}faults:\n- {{link: 'a:x'}}\n"), 8, "nothing is wrong"),
+        (format!("{two}{nets}faults:\n- {{link: 'a:x'}}\n"), 8, "has no fault"),
         (format!("{two}{nets}faults:\n- {{link: 'a:x', loss: 101%}}\n"), 8, "101% is not between"),
         (
             format!("{two}{nets}faults:\n- {{link: 'a:x', down: true, for: 5s, every: 5s}}\n"),
             8,
-            "is not longer than it lasts",
+            "must be longer than the duration",
         ),
-        (format!("{two}{nets}- {{name: v, vlan: 10, ipv4: 10.0.2.0/24}}\n"), 7, "needs `over`"),
+        (format!("{two}{nets}- {{name: v, vlan: 10, ipv4: 10.0.2.0/24}}\n"), 7, "requires `over`"),
         (
             format!("{two}{nets}- {{name: v, over: w, vlan: 10, ipv4: 10.0.2.0/24}}\n"),
             7,
-            "w is not a network above v",
+            "w must be a network that is defined before v",
         ),
         (
             "nodes: {node: 300, router: 1}\nnetworks: [{name: lan, ipv4: 10.0.0.0/20}]\n".to_owned(),
             3,
-            "is already that of node200",
+            "is already used by node200",
         ),
-        ("nodes: [{name: a, role: ruoter}]\n".to_owned(), 3, "ruoter is not a role"),
+        ("nodes: [{name: a, role: ruoter}]\n".to_owned(), 3, "unknown role ruoter"),
     ] {
         let said = read(&yaml).err().unwrap_or_else(|| panic!("accepted:\n{yaml}"));
         assert!(said.starts_with(&format!("c.yaml:{line}")) && said.contains(says), "{yaml}\n{said}");
@@ -152,9 +152,9 @@ fn wires_are_found_by_interface_network_or_link() {
     let wire = lab.wire("router1:odd").unwrap();
     assert_eq!((wire.node.as_str(), wire.nic.name.as_str(), wire.index), ("router1", "eth3", 3));
     assert_eq!(lab.wire("router1:eth3"), Ok(wire.clone()));
-    // A link is the wire of its first node, in the file's order of nodes.
+    // A link name refers to the end on whichever of its nodes comes first in the file.
     assert_eq!(lab.wire("odd"), Ok(wire));
-    assert!(lab.wire("lan").unwrap_err().contains("name the wire of one"));
+    assert!(lab.wire("lan").unwrap_err().contains("specify one node's link"));
     assert!(lab.wire("nowhere").is_err() && lab.wire("node9:eth0").is_err());
 }
 
@@ -180,8 +180,8 @@ networks:
     let want = want.map(|(name, addresses)| (name.to_owned(), addresses));
     assert_eq!(nics("node1"), want[..5]);
     assert_eq!(nics("node2"), want);
-    assert!(lab.wire("node1:blue").unwrap_err().contains("name node1:bond0"));
-    assert!(lab.wire("node1:both").unwrap_err().contains("goes over eth1 and eth2"));
+    assert!(lab.wire("node1:blue").unwrap_err().contains("use node1:bond0"));
+    assert!(lab.wire("node1:both").unwrap_err().contains("is a bond of eth1 and eth2"));
     assert_eq!(lab.wire("node2:right").unwrap().index, 2);
 }
 
@@ -197,13 +197,13 @@ fn xcluster_s_names_and_numbers() {
     assert_eq!(spec.networks[0].host_addresses()[0].to_string(), "192.168.0.250/24");
     let lab = Topology::of(&spec).unwrap();
     assert_eq!(hops(&lab, "vm-001", "net2"), ["192.168.1.201"]);
-    // What was read once, as it is in a cluster's record, means the same.
+    // A parsed spec is unchanged after a round trip through the cluster record.
     let again: ClusterSpec = serde_json::from_str(&serde_json::to_string(&spec).unwrap()).unwrap();
     assert_eq!((&again, again.check()), (&spec, Ok(())));
 }
 
 proptest! {
-    /// Whoever follows the routes, by whichever next hop, arrives, on a way that gets shorter with each step.
+    /// Following the routes reaches the destination without loops, whichever next hop is chosen.
     #[test]
     fn every_way_arrives(
         places in proptest::collection::vec(proptest::collection::btree_set(1usize..7, 0..4), 1..9),
@@ -225,14 +225,14 @@ proptest! {
                 let (mut at, mut steps) = (start, 0);
                 while !at.nics.iter().any(|nic| nic.addresses.iter().any(|a| a.trunc() == route.to)) {
                     let next = at.routes.iter().find(|own| own.to == route.to);
-                    prop_assert!(next.is_some(), "{} is stuck on the way to {}\n{lab}", at.name, route.to);
+                    prop_assert!(next.is_some(), "{} has no route to {}\n{lab}", at.name, route.to);
                     let via = &next.unwrap().via;
                     let hop = via[choices[steps % choices.len()] % via.len()];
                     let is_hop = |nic: &crate::cluster::ResolvedNic| nic.addresses.iter().any(|a| a.addr() == hop);
                     at = lab.nodes.iter().find(|place| place.nics.iter().any(is_hop)).unwrap();
                     prop_assert!(at.forwards);
                     steps += 1;
-                    prop_assert!(steps <= lab.nodes.len(), "round and round to {}\n{lab}", route.to);
+                    prop_assert!(steps <= lab.nodes.len(), "routing loop to {}\n{lab}", route.to);
                 }
             }
         }

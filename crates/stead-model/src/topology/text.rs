@@ -1,21 +1,21 @@
-//! Prints a topology: networks, then nodes, with similar ones in one line.
+//! Formats a topology as text. It lists the networks and then the nodes, with similar nodes on one line.
 
 use super::{Place, Segment, Topology};
 use crate::node::SharedRoute;
 use std::{fmt, net::IpAddr};
 
-/// Up to this many next hops are named; beyond it, only counted.
+/// The maximum number of next hops to list by name. Beyond this, only their count is shown.
 const NAMED_HOPS: usize = 4;
 
 /// Consecutive nodes that differ only in their number.
 #[derive(Debug)]
 pub struct Group<'a> {
-    /// The nodes; at least one.
+    /// Never empty.
     pub places: Vec<&'a Place>,
 }
 
 impl Group<'_> {
-    /// `node1`, or `node1 … node4`.
+    /// Returns a label such as `node1` or `node1 … node4`.
     pub fn name(&self) -> String {
         match &self.places[..] {
             [one] => one.name.to_string(),
@@ -38,7 +38,7 @@ impl Topology {
         groups
     }
 
-    /// The node with an address.
+    /// Returns the node that has `address`.
     fn who_has(&self, address: IpAddr) -> Option<&Place> {
         self.nodes
             .iter()
@@ -62,7 +62,7 @@ impl Topology {
 }
 
 impl Place {
-    /// Whether it differs from another one only in its number.
+    /// Returns whether two nodes differ only in their number.
     fn is_like(&self, other: &Self) -> bool {
         let networks = |place: &Self| place.nics.iter().map(|nic| nic.network.clone()).collect::<Vec<_>>();
         (&self.role, self.forwards, networks(self)) == (&other.role, other.forwards, networks(other))

@@ -1,18 +1,18 @@
-//! Every shipped example and recipe parses.
+//! Checks that every example and built-in recipe parses.
 
 use std::{fs, path::Path};
 use stead_model::{ClusterSpec, MachineFile, Recipe, Topology, recipe::Base};
 
-/// Name and text of each `*.yaml` in a folder of the repository; empty if there is no such folder.
+/// Returns the name and contents of each `*.yaml` file in a repository directory, if it exists.
 fn yaml_files(folder: &str) -> Vec<(String, String)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(folder);
     let Ok(entries) = fs::read_dir(&folder) else { return Vec::new() };
     let mut files: Vec<_> = entries
-        .map(|e| e.expect("a readable folder").path())
+        .map(|e| e.expect("the directory should be readable").path())
         .filter(|p| p.extension().is_some_and(|x| x == "yaml"))
         .map(|p| {
-            let text = fs::read_to_string(&p).expect("a readable file");
-            (p.file_name().expect("a file name").to_string_lossy().into_owned(), text)
+            let text = fs::read_to_string(&p).expect("the file should be readable");
+            (p.file_name().expect("the path should have a file name").to_string_lossy().into_owned(), text)
         })
         .collect();
     files.sort();
@@ -22,14 +22,14 @@ fn yaml_files(folder: &str) -> Vec<(String, String)> {
 #[test]
 fn examples_are_cluster_files() {
     let files = yaml_files("examples");
-    assert!(files.iter().any(|(name, _)| name == "demo.yaml"), "no examples/demo.yaml");
+    assert!(files.iter().any(|(name, _)| name == "demo.yaml"), "examples/demo.yaml is missing");
     let mut names = std::collections::BTreeSet::new();
     for (file, text) in &files {
         let cluster = ClusterSpec::from_yaml(file, text).unwrap_or_else(|e| panic!("{e}"));
         assert!(!cluster.resolve().is_empty(), "{file} has no nodes");
         assert!(
             names.insert(cluster.name.clone()),
-            "{file}: another example has the name {} too",
+            "{file}: another example is also named {}",
             cluster.name
         );
         if file == "demo.yaml" {
@@ -41,12 +41,12 @@ fn examples_are_cluster_files() {
 #[test]
 fn labs_are_whole_topologies() {
     let files = yaml_files("examples/labs");
-    assert!(files.len() >= 12, "{} labs", files.len());
+    assert!(files.len() >= 12, "found only {} labs", files.len());
     for (file, text) in &files {
         let cluster = ClusterSpec::from_yaml(file, text).unwrap_or_else(|e| panic!("{e}"));
-        assert_eq!(format!("{}.yaml", cluster.name), *file, "a lab's file is named as its cluster");
+        assert_eq!(format!("{}.yaml", cluster.name), *file, "a lab's file should be named after its cluster");
         let lab = Topology::of(&cluster).unwrap();
-        // Whoever is outside is reached from inside, and the other way round.
+        // Nodes and testers must have routes to each other.
         let known = |from: &str, to: &str| {
             let (Some(from), Some(to)) = (lab.node(from), lab.node(to)) else { return true };
             let on_it = |nic: &&stead_model::cluster::ResolvedNic| from.on(&nic.network).is_some();
@@ -66,11 +66,11 @@ fn examples_of_machines_are_machine_files() {
     for (file, text) in files {
         let machine = MachineFile::from_yaml(&file, &text).unwrap_or_else(|e| panic!("{e}"));
         let again = serde_json::to_string(&machine).unwrap();
-        assert!(again.contains(r#""cpus":1,"#), "it is written as people write it: {again}");
+        assert!(again.contains(r#""cpus":1,"#), "the CPU count should serialize as a plain number: {again}");
     }
 }
 
-/// What runs in the image of the example runs in the one that is made for Ansible.
+/// The example's image must contain everything in the image that is built for Ansible.
 #[test]
 fn the_example_of_provisioning_has_what_a_managed_instance_has() {
     let packages = |file: &str| {
@@ -93,6 +93,6 @@ fn the_example_of_provisioning_has_what_a_managed_instance_has() {
 fn images_are_recipes() {
     for (file, text) in yaml_files("images") {
         let recipe = Recipe::from_yaml(&file, &text).unwrap_or_else(|e| panic!("{e}"));
-        assert_eq!(format!("{}.yaml", recipe.name), file, "a recipe's file is named as its image");
+        assert_eq!(format!("{}.yaml", recipe.name), file, "a recipe's file should be named after its image");
     }
 }

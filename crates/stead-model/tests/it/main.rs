@@ -1,3 +1,3 @@
-//! The files that ship with Stead.
+//! Tests for the YAML files that ship with Stead.
 
 mod examples;

@@ -1,5 +1,7 @@
-//! The client of the engines' API on real engines: the checks that the fake passes too (`stead_testkit::body`), and
-//! those that need a real engine: commands, files, measurements, copies between servers, restarts.
+//! Tests the Incus and LXD client against real engines.
+//!
+//! This runs the checks that are shared with the fake engine (`stead_testkit::body`), and those that need a real
+//! engine: commands, files, metrics, copies between servers and restarts.
 
 use crate::common::{World, eventually};
 use crate::engine::{client, copies, real, remove_all, unix_client};
@@ -27,8 +29,8 @@ fn env(w: &World, client: Client, flavour: &str, starts: bool) -> Env {
     Env { client, members: ["node1".into(), "node2".into()], image, starts }
 }
 
-/// All checks on one engine: over HTTPS, and the shared ones again over the unix socket. `no_instances`: why none can
-/// be started here.
+/// Runs all checks on one engine over HTTPS, and repeats the shared checks over the Unix socket. `no_instances` is the
+/// reason why instances cannot start on this host, if any.
 fn whole(test: &str, image: &str, dialect: Dialect, network: u8, no_instances: Option<&str>) {
     let Some(w) = World::new(test, &[image]) else { return };
     let name = format!("t-client-{network}");
@@ -42,7 +44,7 @@ fn whole(test: &str, image: &str, dialect: Dialect, network: u8, no_instances: O
     let mut run = |way: &str, env: &Env, groups: &[Group]| {
         for (group, check) in groups {
             if parts.run(&format!("{way}/{group}"), || runtime.block_on(check(env))).is_none() {
-                // Else the next ones would find its instances in their way.
+                // Clean up, so that leftover instances do not break the following checks.
                 runtime.block_on(remove_all(&env.client));
             }
         }
@@ -62,14 +64,14 @@ fn whole(test: &str, image: &str, dialect: Dialect, network: u8, no_instances: O
     w.down(&name);
 }
 
-/// The server is restarted during a wait and an event stream.
+/// Kills the server during an operation wait and an event stream.
 fn restarted(w: &World, runtime: &tokio::runtime::Runtime, env: &Env, cluster: &str, dialect: Dialect) {
     let c = unix_client(w, cluster, "node1", dialect);
     let (daemon, sleeping) = runtime.block_on(async {
         let daemon = c.server_info().await.unwrap().environment.server_pid;
         let new = instances::NewInstance::of_image("stead-r1", "stead-tiny");
         c.create_instance("default", Some(&env.members[0]), &new).await.unwrap();
-        // A long operation: the container's init is frozen and does not shut down.
+        // Start a long-running command, so that an operation is in progress when the daemon dies.
         c.set_instance_state("default", "stead-r1", instances::StateAction::Start, Duration::from_secs(20))
             .await
             .unwrap();
@@ -77,16 +79,16 @@ fn restarted(w: &World, runtime: &tokio::runtime::Runtime, env: &Env, cluster: &
         (daemon, c.exec("default", "stead-r1", &command).await.unwrap())
     });
     let mut events = runtime.block_on(c.events(EventFilter::lifecycle())).unwrap();
-    // By its process id, because its short-lived helpers have the same name.
+    // Kill the daemon by PID, because its short-lived helper processes have the same name.
     w.exec(cluster, "node1", &["sh", "-c", &format!("kill -KILL {daemon}")]);
     let outcome = runtime.block_on(sleeping.exit.wait(Duration::from_secs(60)));
     match outcome.unwrap_err() {
         Error::OutcomeUnknown { interrupted, .. } => assert!(interrupted),
         other => panic!("{other:?}"),
     }
-    // Behind what the server told of before.
+    // Skip the events from before the restart.
     runtime.block_on(async { while events.next().await.unwrap() != Delivery::Reconnected {} });
-    eventually("the restarted server takes the client's requests", || {
+    eventually("the restarted server accepts requests", || {
         runtime.block_on(c.members()).is_ok_and(|m| m.iter().all(|m| m.status == "Online"))
     });
     runtime.block_on(async {
@@ -102,10 +104,10 @@ fn the_client_on_incus_6() {
     whole("the_client_on_incus_6", "incus-node", Dialect::Incus, 96, None);
 }
 
-/// `make test` builds its image; `make images` leaves it out.
+/// `make test` builds the image for this test, but `make images` does not.
 #[test]
 fn the_client_on_incus_7() {
-    // LXC 7 starts nothing under cgroup version 1: "unsupported cgroup layout".
+    // LXC 7 cannot start containers with cgroup v1: "unsupported cgroup layout".
     let unified = std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
     let why = (!unified).then_some("this host has no cgroup version 2 hierarchy");
     whole("the_client_on_incus_7", "incus7-node", Dialect::Incus, 94, why);

@@ -1,5 +1,5 @@
-//! Copies between servers. Both ends are the same cluster, which the engines do not notice: each side knows the other
-//! only by address, certificate and secrets.
+//! Tests copies between servers. Both ends are the same cluster, which makes no difference to the engines, because each
+//! side identifies the other only by address, certificate and secrets.
 
 use super::real::remove;
 use stead_incus::{
@@ -46,7 +46,7 @@ async fn copies(env: &Env) {
         assert_eq!(&there.location, second, "{mode:?}");
         assert_eq!(c.snapshots("stead-z", name).await.unwrap().len(), 1, "{mode:?}");
         assert_eq!(mark(name).await.unwrap(), FileKind::File("one".into()), "{mode:?}");
-        // It runs, so its files have the right owners.
+        // Starting the copy proves that its files have the right owners.
         if env.starts {
             c.set_instance_state("stead-z", name, StateAction::Start, SOON).await.unwrap();
             c.set_instance_state("stead-z", name, StateAction::Kill, SOON).await.unwrap();
@@ -59,7 +59,7 @@ async fn copies(env: &Env) {
         write("one").await;
         c.delete_instance("stead-z", name).await.unwrap();
     }
-    // A private image, copied by the server itself with a secret.
+    // The server pulls a private image by using a secret.
     let own = Config::new();
     c.send(&projects::create("stead-w", &own, "")).await.unwrap();
     let fingerprint = c.image_alias("default", "stead-tiny").await.unwrap().value.target;
@@ -69,7 +69,7 @@ async fn copies(env: &Env) {
     c.delete_image("stead-w", &fingerprint).await.unwrap();
     c.send(&projects::delete("stead-w")).await.unwrap();
 
-    // A missing instance cannot be copied, and the attempt leaves nothing behind.
+    // Copying a missing instance fails and leaves nothing behind.
     let new = NewInstance { name: "nothing".into(), ..NewInstance::like(&original) };
     let missing =
         c.copy_instance("stead-z", None, &new, from, "stead-never", Mode::Pull, CopyOptions::default()).await;

@@ -1,4 +1,4 @@
-//! Clients of the engines of test clusters, and their checks.
+//! Creates API clients for the engines of test clusters.
 
 pub mod copies;
 pub mod real;
@@ -9,7 +9,7 @@ use std::fs;
 use stead_incus::{Client, Dialect, Endpoint, Identity, requests::instances::StateAction, tls};
 use stead_testkit::wait::SOON;
 
-/// Over HTTPS, with the certificate and address that `stead env` gives the stock client.
+/// Creates an HTTPS client with the certificate and address that `stead env` provides.
 pub fn client(w: &World, cluster: &str) -> Client {
     w.ok(&["env", cluster]);
     let dir = w.state.join("clusters").join(cluster).join("client");
@@ -29,7 +29,7 @@ pub fn client(w: &World, cluster: &str) -> Client {
     Client::new(dialect, endpoint).unwrap()
 }
 
-/// Over the unix socket, reached through the root of the node's first process.
+/// Creates a client for a node's Unix socket, which is reached through /proc/PID/root of the node's init process.
 pub fn unix_client(w: &World, cluster: &str, node: &str, dialect: Dialect) -> Client {
     let file = w.state.join("clusters").join(cluster).join("nodes").join(node).join("state.json");
     let state: Value = serde_json::from_str(&fs::read_to_string(file).unwrap()).unwrap();
@@ -37,7 +37,7 @@ pub fn unix_client(w: &World, cluster: &str, node: &str, dialect: Dialect) -> Cl
     Client::new(dialect, Endpoint::Unix(socket.into())).unwrap()
 }
 
-/// Removes every instance, whatever it does.
+/// Stops and deletes every instance, ignoring errors.
 pub async fn remove_all(client: &Client) {
     for instance in client.instances().await.unwrap_or_default() {
         let (project, name) = (instance.project.as_str(), instance.name.as_str());

@@ -1,4 +1,4 @@
-//! Checks that need a real engine. Each group creates what it needs and removes it.
+//! Checks that need a real engine. Each group creates its own objects and deletes them afterwards.
 
 use std::time::Duration;
 use stead_incus::{
@@ -22,13 +22,13 @@ use stead_testkit::{
 const PROJECT: &str = "default";
 const LIMIT: usize = 1 << 20;
 
-/// What needs no running instance.
+/// Checks that do not need a running instance.
 pub const GROUPS: [Group; 2] = [
     ("volumes_and_networks", |env| Box::pin(volumes_and_networks(env))),
     ("images_out_and_in", |env| Box::pin(images_out_and_in(env))),
 ];
 
-/// What needs one.
+/// Checks that need a running instance.
 pub const OF_RUNNING_INSTANCES: [Group; 5] = [
     COMMANDS,
     ("files_and_logs", |env| Box::pin(files_and_logs(env))),
@@ -37,7 +37,7 @@ pub const OF_RUNNING_INSTANCES: [Group; 5] = [
     ("evacuation", |env| Box::pin(evacuation(env))),
 ];
 
-/// Commands go over websockets, and so are checked over each transport.
+/// Commands use WebSockets, so they are tested over both transports.
 pub const COMMANDS: Group = ("commands", |env| Box::pin(commands(env)));
 
 /// Creates and starts an instance on a member.
@@ -50,7 +50,7 @@ pub async fn remove(c: &Client, name: &str) {
     c.delete_instance(PROJECT, name).await.unwrap();
 }
 
-/// Commands with their streams, on both members: the other member's go through the one that is asked.
+/// Runs commands on both members. Requests for the second member are forwarded by the first.
 async fn commands(env: &Env) {
     let c = &env.client;
     for (member, name) in env.members.iter().zip(["stead-e1", "stead-e2"]) {
@@ -62,14 +62,14 @@ async fn commands(env: &Env) {
         let done = run(&sh("echo out; echo err >&2; exit 3"), b"").await.unwrap();
         assert_eq!((done.code, &done.stdout[..], &done.stderr[..]), (3, &b"out\n"[..], &b"err\n"[..]));
 
-        // One and a half megabytes there and back, every byte.
+        // 1.5 MiB of data passes through `cat` unchanged.
         let input: Vec<u8> = (0..LIMIT + LIMIT / 2).map(|n| (n % 251) as u8).collect();
         let done =
             c.exec_to_end(PROJECT, name, &Command::new(["cat"]), &input, 2 * LIMIT, SOON).await.unwrap();
-        assert!(done.code == 0 && done.stdout == input, "{} bytes came back", done.stdout.len());
+        assert!(done.code == 0 && done.stdout == input, "received {} bytes", done.stdout.len());
         let too_long = run(&Command::new(["cat"]), &input).await;
         assert!(matches!(too_long, Err(Error::TooLong { .. })), "{too_long:?}");
-        // A command that does not read its input.
+        // A command does not have to read its input.
         assert_eq!(run(&Command::new(["true"]), &input).await.unwrap().code, 0);
 
         let mut environment = Config::new();
@@ -90,7 +90,7 @@ async fn commands(env: &Env) {
             Err(e) => assert!(e.to_string().contains("ommand not found"), "{e}"),
         }
 
-        // Signals reach it; it ends with its client.
+        // The command receives signals, and is killed when its client disconnects.
         let mut exec = c
             .exec(
                 PROJECT,
@@ -120,7 +120,7 @@ async fn commands(env: &Env) {
         );
         assert_eq!(run(&dead, b"").await.unwrap().code, 0);
 
-        // A command that is too slow ends in an error in time.
+        // A slow command fails with a timeout.
         let slow = c
             .exec_to_end(PROJECT, name, &Command::new(["sleep", "30"]), b"", LIMIT, Duration::from_secs(1))
             .await;
@@ -131,20 +131,20 @@ async fn commands(env: &Env) {
     }
 }
 
-/// A terminal has a size that can change, and an end.
+/// Checks that a terminal can be resized and reports the exit code.
 async fn terminal(c: &Client, name: &str) {
-    // The sleep: LXD 5.0 stops reading a terminal when the command ends and may lose its last output.
+    // The final sleep is for LXD 5.0, which can lose the last output of a terminal when the command exits.
     let script = "stty size; read line; stty size; echo \"read $line\"; sleep 0.5; exit 5";
     let command = Command { terminal: Some((100, 30)), ..Command::new(["sh", "-c", script]) };
     let mut exec = c.exec(PROJECT, name, &command).await.unwrap();
     assert!(exec.stderr.is_none());
     let mut said = String::new();
     while !said.contains("30 100") {
-        let piece = exec.stdout.next().await.unwrap().expect("the size");
+        let piece = exec.stdout.next().await.unwrap().expect("the command should print the terminal size");
         said.push_str(&String::from_utf8_lossy(&piece));
     }
     exec.control.resize(120, 40).await.unwrap();
-    // The size is sent on another connection than the line.
+    // The resize and the input use different connections, so give the resize time to arrive first.
     tokio::time::sleep(Duration::from_millis(300)).await;
     exec.stdin.write("a line\n".into()).await.unwrap();
     let read = async {
@@ -157,7 +157,7 @@ async fn terminal(c: &Client, name: &str) {
     assert!(said.contains("40 120") && said.contains("read a line"), "{said}");
 }
 
-/// Files in a running and in a stopped instance; logs and console.
+/// Checks file access in running and stopped instances, and the log files and console log.
 async fn files_and_logs(env: &Env) {
     let c = &env.client;
     start(c, &env.members[1], "stead-f1").await;
@@ -191,12 +191,12 @@ async fn files_and_logs(env: &Env) {
     let small = c.read_file(PROJECT, "stead-f1", "/root/new", 3).await.unwrap_err();
     assert!(matches!(small, Error::TooLong { limit_bytes: 3, .. }), "{small}");
     let full = c.delete_file(PROJECT, "stead-f1", "/root/dir").await;
-    assert!(full.is_err(), "a directory with something in it was deleted");
+    assert!(full.is_err(), "deleting a non-empty directory should fail");
     c.delete_file(PROJECT, "stead-f1", "/root/dir/with a space & more").await.unwrap();
     c.delete_file(PROJECT, "stead-f1", "/root/dir").await.unwrap();
     assert!(get("/root/dir").await.unwrap_err().is_not_found());
 
-    // The uploaded image itself, from disk: larger than any buffer.
+    // Upload the image's root filesystem from disk, because it is larger than any buffer.
     put("/root/image", &NewFile::File(Source::File(env.image.rootfs.clone())), Attributes::default())
         .await
         .unwrap();
@@ -238,7 +238,7 @@ async fn volumes_and_networks(env: &Env) {
     let update = |etag| storage::update_volume("default", PROJECT, "custom", "stead-v", target, &put, etag);
     c.send(&update(volume.etag.clone())).await.unwrap();
     assert!(matches!(c.send(&update(volume.etag)).await, Err(Error::Changed { .. })));
-    // btrfs only counts with quotas.
+    // btrfs reports usage only if quotas are enabled.
     match c.volume_state("default", PROJECT, "custom", "stead-v", target).await {
         Ok(state) => assert!(state.usage.is_none_or(|u| u.used < LIMIT as u64), "{state:?}"),
         Err(e) => assert!(e.to_string().ends_with("(500): Not supported"), "{e}"),
@@ -262,7 +262,7 @@ async fn volumes_and_networks(env: &Env) {
         "{state:?}"
     );
     let leases = c.network_leases(PROJECT, "br0").await;
-    assert!(leases.is_err_and(|e| e.is_not_found()), "an unmanaged network has leases");
+    assert!(leases.is_err_and(|e| e.is_not_found()), "an unmanaged network should have no leases");
 }
 
 async fn metrics(env: &Env) {
@@ -286,13 +286,13 @@ async fn metrics(env: &Env) {
     remove(c, "stead-x1").await;
 }
 
-/// An exported image is imported unchanged; an instance becomes an image.
+/// Exports an image, and publishes an instance as an image.
 async fn images_out_and_in(env: &Env) {
     let c = &env.client;
     let alias = c.image_alias(PROJECT, "stead-tiny").await.unwrap().value;
     let out = env.image.rootfs.with_extension("exported");
     c.export_image(PROJECT, &alias.target, &out).await.unwrap();
-    // A split image comes as a form with both its files.
+    // A split image is exported as a multipart form with both files.
     let size = |p: &std::path::Path| std::fs::metadata(p).unwrap().len();
     assert!(size(&out) > size(&env.image.rootfs) + size(&env.image.metadata));
     std::fs::remove_file(&out).unwrap();
@@ -306,7 +306,7 @@ async fn images_out_and_in(env: &Env) {
     let fingerprint = c.publish_image(PROJECT, "stead-i1", &properties, &["stead/published"]).await.unwrap();
     assert_eq!(c.image(PROJECT, &fingerprint).await.unwrap().value.properties["os"], "Published");
     assert_eq!(c.image_alias(PROJECT, "stead/published").await.unwrap().value.target, fingerprint);
-    // It has no source for a refresh.
+    // A published image has no source to refresh from.
     let refreshed = c.refresh_image(PROJECT, &fingerprint).await;
     assert!(
         matches!(refreshed, Ok(false) | Err(Error::Api { .. } | Error::Operation { .. })),
@@ -333,7 +333,7 @@ async fn rebuilding(env: &Env) {
     } else {
         assert_eq!(c.dialect(), Dialect::Lxd);
         let e = c.rebuild_instance(PROJECT, "stead-b1", &source).await.unwrap_err();
-        assert!(e.to_string().contains("needs the API extension instances_rebuild"), "{e}");
+        assert!(e.to_string().contains("requires the API extension instances_rebuild"), "{e}");
     }
     remove(c, "stead-b1").await;
 }
@@ -345,7 +345,7 @@ async fn evacuation(env: &Env) {
     c.set_member_state(second, MemberAction::Evacuate).await.unwrap();
     assert_eq!(c.member(second).await.unwrap().value.status, "Evacuated");
     let there = c.instance(PROJECT, "stead-v1").await.unwrap().value;
-    // LXD 5.0 has no modes and only stops an instance whose interface is on the member's own bridge.
+    // LXD 5.0 has no evacuation modes, and stops an instance on a local bridge instead of moving it.
     let expected = match c.has(Feature::EvacuationMode).await.unwrap() {
         true => (first, "Running"),
         false => (second, "Stopped"),
